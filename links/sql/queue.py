@@ -32,8 +32,9 @@ from links.sql.locks.advisory_locks import AdvisoryStore
 from links.sql.locks.holder import DedicatedHolder, LockHolder, SharedHolder
 from links.sql.locks.link import LockLink
 from links.sql.model.codec import RowReader, load_object
+from links.sql.model.ddl import keys_table
 from links.sql.model.session import Session, caused_by
-from links.sql.model.statements import QueueSpec
+from links.sql.model.statements import KeyLimit, QueueSpec
 from links.sql.model.timing import TIMING
 from links.sql.publisher import SqlPublisher, accepts_broker
 from links.sql.schemas.inspection import Inspect
@@ -51,6 +52,7 @@ from links.sql.writing.row_replay import publishable_row
 from settlement import sql
 from settlement.delivery import Delivery
 from settlement.failures import FailureRecord
+from settlement.limits import Limit
 from settlement.outcomes import Ack, Duration, as_seconds
 from settlement.plans import Plan, Publish, Step
 from settlement.policy import Ending, Policy, positive
@@ -64,6 +66,11 @@ def options_of(queue: SqlQueue[Any]) -> dict[str, Any]:
     facts = queue._facts  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     limit = queue._limit  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     return {"group": queue.group, "claim": facts.claim, "limit": limit, "custom": facts.custom}
+
+
+def key_limit_of(queue: SqlQueue[Any]) -> KeyLimit | None:
+    """Internal. Return a queue's limit for each key, if it has one."""
+    return queue._key_limit  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def with_lease(queue: SqlQueue[R], job: str, lease: float) -> SqlQueue[R]:
@@ -185,6 +192,7 @@ class SqlQueue(Source[R]):
         """The poll schedule of the latest link, from which the next link's schedule starts."""
         self._prepared: PreparedQueue[Any] | None = None
         """The validated table of the latest link."""
+        self._key_limit: KeyLimit | None = None
         self._losses = Losses()
         self._warned: set[str] = set()
         self._stores = False
@@ -259,6 +267,17 @@ class SqlQueue(Source[R]):
 
     def _guarded(self, handler: F) -> F:
         return cast("F", guarded(handler))
+
+    def _with_key_limit(self, job: str, limit: Limit, tables: str) -> Source[Any]:
+        if not self.table.fair:
+            instead = " instead of ordered=True" if self.table.ordered else ""
+            raise ValueError(
+                f"job {job!r} cannot have limit {limit.name!r}, which has per_key=True, because its keys do not take "
+                f"turns as that needs; declare it as Job(…, fair=True){instead}"
+            )
+        limited = copy.copy(self)
+        limited._key_limit = KeyLimit(limit, keys_table(tables))  # noqa: SLF001 -- the same class
+        return limited
 
     def _first_warning(self, subject: str) -> bool:
         """Return True only the first time that any link of this queue is about to warn of a subject."""
@@ -505,7 +524,9 @@ class SqlQueue(Source[R]):
         dialect = self._database.dialect
         facts = self._facts
         dead_letter = policy.dead_letter_name if moves_dead_letters(self.table, policy, facts.custom) else None
-        spec = QueueSpec(self.table, self.group, facts.claim, subscription, dead_letter, facts.custom)
+        spec = QueueSpec(
+            self.table, self.group, facts.claim, subscription, dead_letter, facts.custom, key_limit=self._key_limit
+        )
         await self._refuse_loop(spec, policy)
         await self.broker.until_up()  # last, because the connections may be replaced during any wait
 

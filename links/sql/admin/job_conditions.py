@@ -8,6 +8,7 @@ from uuid import UUID
 
 from links.sql.model.schema import Column
 from links.sql.model.statements import Statements, all_of, null_or_past
+from links.sql.table import keys_take_turns
 from links.waiting import JOB_STATES, JobQuery
 from settlement.sql import CAUSE_HEADER
 
@@ -54,7 +55,7 @@ class JobConditions:
             scope.append(self._equals("unique_key", query.unique_key))
         if query.key is not None:
             has_key = self._equals("partition_key", query.key)
-            if table.ordered:  # Only such a table has an index on its keys.
+            if keys_take_turns(table):  # Only such a table has an index on its keys.
                 scope.append(has_key)
             else:
                 wanted.append(has_key)

@@ -19,7 +19,7 @@ from links.sql.admin.queue_admin import TableAdmin
 from links.sql.model.key_statements import KeyStatements
 from links.sql.model.session import Session
 from links.sql.model.statements import Statements, all_of
-from links.sql.queue import SqlQueue, options_of
+from links.sql.queue import SqlQueue, key_limit_of, options_of
 from links.waiting import EARLIEST_REAL_TIME, WaitingJob
 from settlement.delivery import Delivery
 from settlement.failures import FailureRecord
@@ -93,9 +93,8 @@ class TestedTables:
     async def has_work(self, source: Source[Any], held: int) -> bool:
         admin = self._admin(source)
         reads, _ = await self._table(source)
-        # A claimed row is still due, so one condition covers a row before, during and after its claim.
-        where = all_of(reads.due, _has_its_turn(reads))
-        query = f"SELECT 1 FROM {reads.schema.sql} AS j WHERE {where} LIMIT 1 OFFSET {held}"
+        key_limit = key_limit_of(cast("SqlQueue[Any]", source))
+        query = _more_than(held, reads, None if key_limit is None else key_limit.limit.concurrency)
 
         async def look(session: Session) -> bool:
             return bool((await session.execute(query, {"group": admin.group})).rows)
@@ -118,6 +117,20 @@ class TestedTables:
     def read_blocking(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
         with ThreadPoolExecutor(1, "trio-settlement read") as thread:
             return thread.submit(trio.run, partial(self.read, source, dead_letters)).result()
+
+
+def _more_than(held: int, reads: Statements[Any], per_key: int | None) -> str:
+    """Return a query that finds a row if more than `held` are claimed or could be, given the most for one key.
+
+    A claimed row is still due, so one condition covers a row before, during and after its claim.
+    """
+    rows = f"FROM {reads.schema.sql} AS j WHERE {all_of(reads.due, _has_its_turn(reads))}"
+    if per_key is None or not held:
+        return f"SELECT 1 {rows} LIMIT 1 OFFSET {held}"
+    key = KeyStatements(reads).key.ref
+    of_key = f"CASE WHEN {key} IS NULL OR COUNT(*) < {per_key} THEN COUNT(*) ELSE {per_key} END"
+    total = f"SELECT SUM(of_key) AS total FROM (SELECT {of_key} AS of_key {rows} GROUP BY {key}) AS by_key"
+    return f"SELECT 1 FROM ({total}) AS summed WHERE total > {held}"
 
 
 def _has_its_turn(reads: Statements[Any]) -> str | None:

@@ -82,6 +82,11 @@ def _check_combination(custom: Mapping[str, str], claim: ClaimStrategy, table: T
                 f"custom[{event!r}] is not supported for the FIFO table {table.name!r}, whose order depends on the "
                 "built-in statements; remove the statement, or remove fifo=True from Table(…)"
             )
+    if "claim" in custom and table.fair:
+        raise ValueError(
+            f"custom['claim'] is not supported for the fair table {table.name!r}, whose turns depend on the built-in "
+            "claim; remove the statement, or remove fair=True"
+        )
     if "claim" in custom and table.ordered:
         raise ValueError(
             f"custom['claim'] is not supported for the ordered table {table.name!r}, whose order depends on the "

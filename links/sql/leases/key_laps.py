@@ -1,4 +1,4 @@
-"""Track a link's laps through the keys of an ordered table, and the pauses between them.
+"""Track a link's laps through the keys of an ordered or fair table, and the pauses between them.
 
 A *lap* visits every key once, in the order of an index. It reads a *page* of 128 keys at a time, and usually spans many
 claims. It serves only the rows that existed when it read its second page, so new keys cannot keep it from ending.

@@ -1,7 +1,8 @@
 """Remember, between one link's claims, which keys of an ordered table are served next.
 
 Only a key's first row, its *head*, may be claimed, and a key with many rows must not starve the others. So the heads
-that queries have found wait here for their turns. `ordered_claims` runs the queries, and reports what has happened.
+that queries have found wait here for their turns. `keyed_claims` runs the queries, and reports what has happened.
+`fair_turns` adapts this to a fair table.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
 import trio
@@ -24,11 +24,15 @@ from links.runtime import LINK
 from links.sql.connections.shared import Connections
 from links.sql.connections.submissions import Submission
 from links.sql.consuming.claim_sizes import is_timeout
+from links.sql.consuming.claims import ClaimRequest
 from links.sql.consuming.link import LinkContext, SqlLink
 from links.sql.consuming.outages import Losses
 from links.sql.consuming.set_aside import Step
 from links.sql.leases.claims import Claim
+from links.sql.leases.fair_claims import FairClaim
+from links.sql.leases.fair_turns import FairTurns
 from links.sql.leases.key_turns import KeyTurns
+from links.sql.leases.keyed_claims import KeyedClaim
 from links.sql.leases.lost_claims import LostClaims
 from links.sql.leases.ordered_claims import OrderedClaim
 from links.sql.leases.releases import LeaseReleases
@@ -41,7 +45,10 @@ from links.sql.leases.transactions import LeaseTransactions
 from links.sql.leases.writes import Release, Settle
 from links.sql.model.codec import any_large, total_size
 from links.sql.model.session import is_read_only
+from links.sql.model.statements import QueueSpec
 from links.sql.model.timing import TIMING
+from settlement.key_limits import pace_of
+from settlement.limits import Limit
 from settlement.sql import Finish
 
 R = TypeVar("R")
@@ -55,6 +62,13 @@ _SLOW_CLAIM_MARGIN: Final = 4
 _CLAIMING: Final = "claiming in time"
 _ANY_TABLE: Final = (Claim, None)
 """The merge key of routine polls."""
+
+
+def _new_turns(spec: QueueSpec) -> KeyTurns | None:
+    """Return the record of whose turn it is, or None if the table's keys do not take turns."""
+    if spec.table.fair:
+        return FairTurns()
+    return KeyTurns() if spec.table.ordered else None
 
 
 class LeaseLink(SqlLink[R]):
@@ -88,7 +102,7 @@ class LeaseLink(SqlLink[R]):
         )
         self._lost_claims = LostClaims(store, submissions, rows, context.schedule.wake)
         self.settle_alone = rows.with_transactions
-        self._turns = KeyTurns() if context.spec.table.ordered else None
+        self._turns = _new_turns(context.spec)
         self._followed: set[Any] = set()
         """The ids of the rows being settled whose keys need no search, because their next rows have been claimed."""
         self._ahead: list[Received[R]] = []
@@ -200,7 +214,15 @@ class LeaseLink(SqlLink[R]):
         request = self._request(limit, self._rows.held)
         if self._rows.owed:
             request = request.skipping(self._rows.owed)
-        return OrderedClaim(self._store, request, self._turns) if self._turns else Claim(self._store, request)
+        return self._claim_for(request)
+
+    def _claim_for(self, request: ClaimRequest) -> Claim:
+        turns = self._turns
+        if turns is None:
+            return Claim(self._store, request)
+        if isinstance(turns, FairTurns):
+            return FairClaim(self._store, request, turns)
+        return OrderedClaim(self._store, request, turns)
 
     def _merge_keys(self) -> tuple[Hashable, ...]:
         """Return the merge keys of the next claim.
@@ -284,6 +306,8 @@ class LeaseLink(SqlLink[R]):
         self._rows.claimed(found)
         if found:
             self._store.claim_sizes.received(len(found), total_size(found.values()))
+            if self.context.spec.key_limit is not None:
+                self._note_limited(self.context.spec.key_limit.limit, found.values())
 
         successors = claim.search.request.successors
         if not successors:  # The next rows of a few keys show nothing about the other keys.
@@ -303,6 +327,21 @@ class LeaseLink(SqlLink[R]):
         if (self._backlog and not successors) or not succeeded:
             self._schedule.wake()
         return claimed[:room]
+
+    def _note_limited(self, limit: Limit, claimed: Iterable[Received[R]]) -> None:
+        """Tell the runtime how soon rows that were claimed under a limit must start, and warn of any without a key."""
+        start_by = trio.current_time() + pace_of(limit).grace
+        for received in claimed:
+            if received.delivery.key is not None:
+                received.start_by = start_by
+            elif self.context.first_warning("no key"):
+                self._store.queue.warn(
+                    "%s: delivery %s has no key, so limit %r does not apply to it; publish it with key=. This is not "
+                    "logged for further messages",
+                    self.name,
+                    received.delivery.id,
+                    limit.name,
+                )
 
     def _claim_ahead(self, actions: Actions) -> Claim | None:
         """Return a claim for the slots that some settlements free, if that saves time."""
@@ -329,7 +368,7 @@ class LeaseLink(SqlLink[R]):
             return None
         if turns is None or not successors:
             return self._new_claim(len(actions))
-        return OrderedClaim(store, self._request(len(actions), self._rows.held)._replace(successors=True), turns)
+        return self._claim_for(self._request(len(actions), self._rows.held)._replace(successors=True))
 
     def _on_settled(self, submission: Submission[Settle]) -> None:
         settle = submission.operation
@@ -338,14 +377,14 @@ class LeaseLink(SqlLink[R]):
         if settle.claim is not None:
             claimed = self._on_claimed(submission, settle.claim, settle.room, succeeded=settle.claimed)
             self._ahead.extend(claimed)
-            if self._turns and isinstance(settle.claim, OrderedClaim):
+            if self._turns and isinstance(settle.claim, KeyedClaim):
                 self._note_turns(self._turns, settle, settle.claim, claimed)
             if self._stopped:
                 self.stop()
             elif self._ahead:
                 self._schedule.interrupt()
 
-    def _note_turns(self, turns: KeyTurns, settle: Settle, claim: OrderedClaim, kept: Sequence[Received[R]]) -> None:
+    def _note_turns(self, turns: KeyTurns, settle: Settle, claim: KeyedClaim[Any], kept: Sequence[Received[R]]) -> None:
         """Note which keys a settlement's claim has served, given the rows that the link has `kept` for its slots."""
         rows = claim.search.rows
         if not claim.search.request.successors:

@@ -48,6 +48,18 @@ class HeadsClaimed(NamedTuple):
     guarded: Collection[Any] = ()
 
 
+class KeysClaimed(NamedTuple):
+    """The result of leasing rows of some keys of a fair table, with `LeaseStore.claim_keys`.
+
+    Attributes:
+        rows: The rows that were leased. One whose lease a trigger prevented has `until=None`.
+        busy: The keys that were left out because another claim had locked them.
+    """
+
+    rows: list[ClaimedRow]
+    busy: Collection[Any] = ()
+
+
 class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
     """A dialect's lease primitives for one queue.
 
@@ -57,9 +69,10 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
     rows_per_statement = sys.maxsize
     """The most rows that one statement claims. A driver that buffers results lowers this while payloads are large."""
     claims_keys_ahead = False
-    """Whether a settlement in an ordered table can claim too.
+    """Whether a settlement in an ordered or fair table can claim too.
 
-    If so, the store has `settle_and_claim_heads`, and its `settle_and_claim` obeys `ClaimRequest.successors`.
+    If so, the store has `settle_and_claim_heads` and `settle_and_claim_keys`, and its `settle_and_claim` obeys
+    `ClaimRequest.successors`.
     """
 
     def __init__(self, queue: PreparedQueue[Q]) -> None:
@@ -86,6 +99,8 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
         queue = self.queue
         if not self.claim_sizes.are_small:
             return None
+        if queue.spec.key_limit is not None:  # Other workers' claims need its locks on keys.
+            return None
         if self.has_side_effects or (queue.dead is not None and queue.dead.triggers):
             return None
         return queue.statements.schema.location, queue.group
@@ -103,6 +118,13 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
         """Lease the first rows of some keys. `heads` maps the ids that `KeyStatements` has found to their keys.
 
         There may be more than the request's limit. Other consumers have read the same heads, so many may be gone.
+        """
+
+    @abstractmethod
+    async def claim_keys(self, session: N, wanted: Mapping[Any, int], request: ClaimRequest) -> KeysClaimed:
+        """Lease up to the `wanted` number of rows for each of some keys of a fair table.
+
+        Under a limit, this takes no more than that allows, and moves the keys' next times in the same transaction.
         """
 
     async def candidates(self, session: N, request: ClaimRequest) -> list[Any]:
@@ -149,6 +171,17 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
         request: ClaimRequest,
     ) -> tuple[Collection[int], HeadsClaimed | None] | None:
         """Like `settle_and_claim`, but claim as `claim_heads` does. Returns None without `claims_keys_ahead`."""
+        return None
+
+    async def settle_and_claim_keys(
+        self,
+        session: N,
+        actions: Sequence[SettlementAction],
+        tokens: Sequence[Token],
+        wanted: Mapping[Any, int],
+        request: ClaimRequest,
+    ) -> tuple[Collection[int], KeysClaimed | None] | None:
+        """Like `settle_and_claim`, but claim as `claim_keys` does. Returns None without `claims_keys_ahead`."""
         return None
 
     @abstractmethod

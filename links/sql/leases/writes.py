@@ -414,6 +414,8 @@ class Settle(_RowOperation):
 
     async def run(self, session: Session) -> None:
         self._slice_end = time.monotonic() + min(TIMING.settlement_slice, self._store.duration / SLICES_PER_LEASE)
+        if self._store.queue.spec.key_limit is not None:
+            await self._slow_down(session)
         claim = self.claim if self.claim and self.claim.search.has_room else None
         quick = [*self.actions]
         slow = []
@@ -437,6 +439,28 @@ class Settle(_RowOperation):
             with contextlib.suppress(StatementFailed, LinkError, Postponed):  # the link's next claim meets it too
                 await claim.run(session)
                 self.claimed = True
+
+    async def _slow_down(self, session: Session) -> None:
+        """Store the slow-downs that the deliveries ask for, before their slots are freed.
+
+        If that fails, so do the settlements of those deliveries. They are tried again, and keep their slots meanwhile.
+        """
+        asking = [each for each in self.actions if each.slow_down and each not in self.results]
+        seconds: dict[str, float] = {}
+        for received in asking:
+            if (key := received.delivery.key) is not None:
+                seconds[key] = max(seconds.get(key, 0.0), received.slow_down)
+        if not seconds:
+            return
+
+        async def write() -> None:
+            async with session.atomic():
+                await session.pipeline(*self._store.queue.statements.key_limit.slow_downs(seconds))
+
+        try:
+            await retrying(session, write)
+        except StatementFailed as error:
+            self.results.update(dict.fromkeys(asking, error))
 
     async def _settle_together(self, session: Session, quick: Deliveries, slow: Deliveries, claim: Claim) -> None:
         """Try to apply different actions, and to claim, in the round trips of one action."""

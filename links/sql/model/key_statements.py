@@ -1,7 +1,7 @@
-"""The queries that find each key's next row in an ordered table.
+"""The queries that find each key's next row in an ordered or fair table.
 
-The rows of one partition key must be handled one at a time, in the order of their ids. But ids do not commit in order,
-and a key with a million waiting rows must not slow down the search for other keys.
+In an ordered table, the rows of one partition key must be handled one at a time, in the order of their ids. But ids do
+not commit in order, and a key with a million waiting rows must not slow down the search for other keys.
 
 A key's *head* is its unfinished row that has a lease, even an expired one, or else its unfinished row with the lowest
 id. Only a head is claimed, and only while it is due and has no unexpired lease. So at most one row of a key has a
@@ -12,6 +12,9 @@ For example, key "a" has the rows 7 and 9, and 7 is leased. Key "b" has the rows
 is then `[("a", None), ("b", 8)]`. If row 5 of "a" commits now, 7 stays the head, and is claimed again should its lease
 expire. Once 7 is finished, the page has `("a", 5)`.
 
+In a fair table, a key's head is its first row that is due and has no unexpired lease. That only shows that the key has
+work. Claims there go by key, and may take several of its rows.
+
 In the SQL, `j` is the row to be claimed, `h` is a row that a subquery examines, and `w` is a list of keys.
 """
 
@@ -21,10 +24,10 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import Any, ClassVar, TypeAlias
 
-from links.sql.model.ddl import IndexSpec, claim_index, key_index, lease_index
+from links.sql.model.ddl import IndexSpec, claim_index, key_index, lease_index, turn_index
 from links.sql.model.schema import Column
 from links.sql.model.session import Query, Result, Session
-from links.sql.model.statements import Statements
+from links.sql.model.statements import Statements, all_of
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -33,7 +36,7 @@ Rows: TypeAlias = Sequence[Sequence[Any]]
 
 
 class KeyStatements:
-    """The queries that search an ordered table for keys that have work.
+    """The queries that search an ordered or fair table for keys that have work.
 
     Their results pair each key with the id of its head (its next row) if that can be claimed, and otherwise with NULL.
     """
@@ -46,6 +49,8 @@ class KeyStatements:
         self._roles = queue.table.roles
         self._table = queue.schema.sql
         self.key: Column = queue.schema[self._roles["partition_key"]]
+        self.index = turn_index(self._roles) if queue.table.fair else key_index(self._roles)
+        """The index that lists the keys, and the rows of each in the order in which they are claimed."""
 
     def _rows(self, alias: str, index: IndexSpec, condition: str) -> str:
         """Return FROM and WHERE clauses for the unfinished rows that an index finds."""
@@ -56,19 +61,43 @@ class KeyStatements:
         return ""
 
     def _oldest(self, key: str) -> str:
-        """Return the clauses that sort a key's rows by id."""
-        return f"{self._rows('h', key_index(self._roles), f'h.{self.key.sql} = {key}')} ORDER BY h.{self._queue.id.sql}"
+        """Return the clauses that sort a key's rows in the order in which they are claimed."""
+        return f"{self._rows('h', self.index, f'h.{self.key.sql} = {key}')} {self._in_order('h')}"
+
+    def _in_order(self, alias: str) -> str:
+        """Return the ORDER BY clause for the rows of one key."""
+        _, *names = self.index.order
+        return self._order_by(alias, names)
+
+    def _order_by(self, alias: str, names: Sequence[str]) -> str:
+        return "ORDER BY " + ", ".join(f"{alias}.{self._queue.schema[name].sql}" for name in names)
+
+    def ready_rows(self, alias: str, key: str, *conditions: str) -> str:
+        """Return the clauses from FROM to ORDER BY for the claimable rows of one key in a fair table."""
+        where = all_of(f"{alias}.{self.key.sql} = {key}", self._queue.claimable, *conditions)
+        return f"{self._rows(alias, self.index, where)} {self._in_order(alias)}"
+
+    def leased_rows(self, alias: str, condition: str) -> str:
+        """Return FROM and WHERE clauses for the rows that have a lease, expired or not, and meet a condition."""
+        return self._rows(alias, lease_index(self._roles), f"{condition} AND {self._queue.lease.sql} IS NOT NULL")
+
+    def expired(self) -> str:
+        """Return a condition for claimable rows with a lease. The CASE keeps it from deciding which index is used."""
+        return f"CASE WHEN {self._queue.claimable} THEN 1 END = 1"
+
+    @cached_property
+    def first_ready(self) -> str:
+        """The query for the ids of up to `limit` claimable rows of the parameter `key`, in a fair table."""
+        return f"SELECT {self._queue.id.as_id} {self.ready_rows('j', self.key.bound('key'))} LIMIT %(limit)s"
 
     def head(self, key: str) -> str:
-        """Return a SQL expression for the id of a key's head: its leased row, or else its oldest.
+        """Return a SQL expression for the id of a key's head in an ordered table: its leased row, or else its oldest.
 
         If an unordered consumer has left several leases, an unexpired one counts.
         """
         queue = self._queue
         row_id = f"h.{self._queue.id.sql}"
-        leased = self._rows(
-            "h", lease_index(self._roles), f"h.{self.key.sql} = {key} AND {queue.lease.sql} IS NOT NULL"
-        )
+        leased = self.leased_rows("h", f"h.{self.key.sql} = {key}")
         return (
             f"COALESCE((SELECT {row_id} {leased} ORDER BY {queue.unexpired} DESC, {row_id} LIMIT 1), "
             f"(SELECT {row_id} {self._oldest(key)} LIMIT 1))"
@@ -90,8 +119,11 @@ class KeyStatements:
         """
         queue = self._queue
         key = f"w.{self.key.sql}"
-        row = f"FROM {queue.schema.by_key(queue.table.id)} WHERE {queue.id.ref} = {self.head(key)}"
-        head = f"(SELECT CASE WHEN {queue.claimable} THEN {queue.id.as_id} END {row})"
+        if queue.table.fair:
+            head = f"(SELECT {queue.id.as_id} {self.ready_rows('j', key)} LIMIT 1)"
+        else:
+            row = f"FROM {queue.schema.by_key(queue.table.id)} WHERE {queue.id.ref} = {self.head(key)}"
+            head = f"(SELECT CASE WHEN {queue.claimable} THEN {queue.id.as_id} END {row})"
         return f"SELECT {self.key.as_id.replace(self.key.ref, key)}, {head}{rest} FROM ({keys}) AS w"
 
     async def page(self, session: Session, after: Any, *also: Query) -> tuple[Rows, Any, list[Result]]:
@@ -145,10 +177,9 @@ class KeyStatements:
         """
         key = self.key.sql
         walk = "trio_settlement_keys"
-        index = key_index(self._roles)
 
         def lowest_key(condition: str) -> str:
-            rows = self._rows("h", index, f"h.{key} {condition}")
+            rows = self._rows("h", self.index, f"h.{key} {condition}")
             return f"(SELECT h.{key} {rows} ORDER BY h.{key} LIMIT 1)"
 
         first = lowest_key(start)
@@ -162,7 +193,7 @@ class KeyStatements:
 
     @cached_property
     def first_keys(self) -> str:
-        """The query for the first page of an ordered table's keys, in the order of the index."""
+        """The query for the first page of the table's keys, in the order of the index."""
         return self._page("IS NOT NULL")
 
     @cached_property

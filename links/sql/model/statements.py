@@ -20,6 +20,7 @@ from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Parameters, Query, StatementFailed
 from links.sql.table import Table, defaults_of
 from settlement.failures import FailureRecord
+from settlement.limits import Limit
 from settlement.sql import (
     AdvisoryLock,
     ClaimStrategy,
@@ -41,6 +42,13 @@ _FIRST_ATTEMPT: Final = -1
 """The index of the table's first attempt number, which `Statements.row` appends to a row's values."""
 
 
+class KeyLimit(NamedTuple):
+    """A limit for each key of a fair queue, and the name of the table that has the keys' next times."""
+
+    limit: Limit
+    table: str
+
+
 @attrs.frozen
 class QueueSpec:
     """What a subscription consumes, and how.
@@ -53,6 +61,7 @@ class QueueSpec:
         dead_letter: The table that dead letters move to, if any.
         custom: The user's statements, by event.
         crowded: The priorities that are known to have many future rows, in ascending order.
+        key_limit: The limit for each key, if there is one.
     """
 
     table: Table[Any]
@@ -62,6 +71,7 @@ class QueueSpec:
     dead_letter: str | None
     custom: Mapping[str, str]
     crowded: Sequence[float] = ()
+    key_limit: KeyLimit | None = None
 
     def __str__(self) -> str:
         return f"subscription {self.subscription!r}, table {self.table.name!r}"
@@ -106,7 +116,9 @@ class Statements(ABC, Generic[S]):
     """The SQL for one queue, valid until its schema changes. A statement is empty if the table lacks its column."""
 
     keys: Any = None
-    """The `KeyStatements` that search an ordered table for keys with work. None unless such a table is consumed."""
+    """The `KeyStatements` that search for keys with work. None unless an ordered or fair table is consumed."""
+    key_limit: Any = None
+    """The `KeyLimitStatements` of a queue that has a limit for each key, or None."""
     lock: str
     """The query that locks leased rows before they are written; see `LeaseStore.lock`."""
 
@@ -200,7 +212,7 @@ class Statements(ABC, Generic[S]):
     def next_rows(self, *conditions: str, lock: str = "") -> str:
         """Return the clauses from FROM to `lock` for the next claimable rows. Binds `group`, `skip` and `limit`.
 
-        In an ordered table, these are the rows without a key.
+        In an ordered or fair table, these are the rows without a key.
         """
         keyless = f"{self.keys.key.sql} IS NULL" if self.keys else None
         source = f"FROM {self.schema.sql} AS j"
@@ -594,11 +606,13 @@ class Statements(ABC, Generic[S]):
         statements = {name: getattr(self, name) for name in names}
         if self.keys:
             statements |= self.keys.built_in()
+        if self.key_limit:
+            statements |= self.key_limit.built_in()
         return {name: sql for name, sql in statements.items() if sql}
 
     def sample_parameters(self) -> dict[str, Any]:
         """Return parameters with which any of the statements affects no rows."""
-        nulls = dict.fromkeys(("id", "group", "to", "token", "until", "attempt", "delay", "key"))
+        nulls = dict.fromkeys(("id", "group", "to", "token", "until", "attempt", "delay", "key", "steps", "earliest"))
         return {**nulls, "ids": [], "skip": [], "held": [], "limit": 0, "room": 0, "lease": 1}
 
 

@@ -304,7 +304,7 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
     def key_problem(self, session: MysqlSession, column: MysqlColumn) -> str | None:
         if column.base_type in _ID_TYPES - {"enum"}:  # an enum sorts by position, and compares as text
             return None
-        return f"is {column.type}, which ordered=True does not support; declare it {self.advice['partition_key']}"
+        return f"is {column.type}, which ordered or fair keys cannot have; declare it {self.advice['partition_key']}"
 
     async def warnings(self, session: MysqlSession, statements: Statements[MysqlSchema]) -> dict[str, str]:
         if (group := statements.schema.get(statements.table.group)) is None:

@@ -11,9 +11,9 @@ a transaction, reads the tokens of 7 and 8, and locks the due rows 9 and 10. Ano
 meanwhile, so its token differs. The second round trip finishes 7, leases 9 and 10, and commits. The result has the
 index 0, for the row that was changed, and the rows 9 and 10.
 
-A *guard* is a named lock (GET_LOCK) on a FIFO group, or on a key of an ordered table. If another consumer has a FIFO
-group's guard, the claim returns None instead of no rows. Named locks outlast transactions, so every path must release
-them explicitly. The advisory strategy holds one for each claimed row.
+A *guard* is a named lock (GET_LOCK) on a FIFO group, or on a key that is ordered or has a limit. If another consumer
+has a FIFO group's guard, the claim returns None instead of no rows. Named locks outlast transactions, so every path
+must release them explicitly. The advisory strategy holds one for each claimed row.
 """
 
 from __future__ import annotations
@@ -23,14 +23,15 @@ import time
 from collections import deque
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple, Self
 
 from links.sql.consuming.claims import Candidate, Candidates, ClaimRequest, ClaimResult
-from links.sql.leases.store import HeadsClaimed, LeaseStore
+from links.sql.leases.store import HeadsClaimed, KeysClaimed, LeaseStore
 from links.sql.locks.advisory_locks import AdvisoryStore
 from links.sql.locks.row_locks import RowLockStore
 from links.sql.model.codec import ClaimedRow, Token
+from links.sql.model.key_limit_statements import KeyLimitStatements
 from links.sql.model.session import (
     NoRowsAffected,
     Parameters,
@@ -106,6 +107,14 @@ class _Stored(NamedTuple):
     until: Any
     attempt: Any
     unexpired: Any
+
+
+class _KeyRead(NamedTuple):
+    """A query that locks rows of one key of a fair table, and the most rows to take from it."""
+
+    key: Any
+    sql: str
+    most: int
 
 
 class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
@@ -214,6 +223,59 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
         finally:
             if ids and not trips.ended:
                 await session.rollback(_UNLOCK_KEYS)  # noqa: ASYNC102 -- runs in a thread
+
+    async def claim_keys(self, session: MysqlSession, wanted: Mapping[Any, int], request: ClaimRequest) -> KeysClaimed:
+        """Lease rows of some keys of a fair table. Under a limit, a first round trip locks the keys and counts."""
+        statements = self.queue.statements
+        limit: KeyLimitStatements | None = statements.key_limit
+        trips = _TwoTrips(session, no_wait=self._no_wait, last="" if limit is None else _UNLOCK_KEYS)
+        try:
+            async with trips:
+                reads = [_KeyRead(key, statements.claim_ready, count) for key, count in wanted.items()]
+                busy: list[Any] = []
+                if limit is not None:
+                    reads, busy = await self._allowed_reads(trips, limit, wanted)
+                found = await self._lock_rows(trips, reads, wanted, request)
+                turns = [] if limit is None else limit.turns_taken(statements.row(row[1:]).key for row in found.rows)
+                _, rows = await self._commit(trips, turns, {}, found)
+                return KeysClaimed(rows or [], busy)
+        finally:
+            if limit is not None and not trips.ended:
+                await session.rollback(_UNLOCK_KEYS)  # noqa: ASYNC102 -- runs in a thread
+
+    async def _allowed_reads(
+        self, trips: _TwoTrips, limit: KeyLimitStatements, wanted: Mapping[Any, int]
+    ) -> tuple[list[_KeyRead], list[Any]]:
+        """Lock some keys, and return the reads that their limit allows, and the keys that another claim has locked."""
+        statements = self.queue.statements
+        queries = {key: [(statements.guard_key, self._parameters(key=key)), *limit.use_of([key])] for key in wanted}
+        results = iter(await trips.read(*chain.from_iterable(queries.values())))
+        reads: list[_KeyRead] = []
+        busy: list[Any] = []
+        for key, count in wanted.items():
+            guard, *use = islice(results, len(queries[key]))
+            if guard.value == 1:
+                allowed = limit.allowance(use, count)
+                reads.append(_KeyRead(key, statements.claim_expired, allowed.expired))
+                reads.append(_KeyRead(key, statements.claim_fresh, allowed.fresh))
+            elif guard.rows:
+                busy.append(key)
+        return [each for each in reads if each.most], busy
+
+    async def _lock_rows(
+        self, trips: _TwoTrips, reads: Sequence[_KeyRead], wanted: Mapping[Any, int], request: ClaimRequest
+    ) -> Result:
+        """Run reads that lock rows, and return the `wanted` rows of each key as if one claim had selected them."""
+        skip = request.excluded()
+        queries = [(each.sql, self._parameters(key=each.key, limit=each.most, skip=skip)) for each in reads]
+        by_key: dict[Any, list[tuple[Any, ...]]] = {}
+        for read, result in zip(reads, await trips.read(*queries) if queries else (), strict=True):
+            by_key.setdefault(read.key, []).extend(result.rows)
+        # Two spellings of a key find the same rows. Each row begins with its expiry and its id.
+        by_id = {row[1]: row for key, rows in by_key.items() for row in rows[: wanted[key]]}
+        # Each statement has computed an expiry of its own, but one is written for all the rows.
+        until = next((row[0] for row in by_id.values()), None)
+        return Result([(until, *row[1:]) for row in by_id.values()], len(by_id))
 
     async def settle(
         self, session: MysqlSession, actions: Sequence[SettlementAction], tokens: Sequence[Token]

@@ -1,10 +1,12 @@
-"""Find the keys of an ordered table on MySQL and MariaDB.
+"""Find the keys of an ordered or fair table on MySQL and MariaDB.
 
 A correlated subquery would read all the rows of its key, and DISTINCT skips them only while the table's statistics
 happen to favor that. So a fixed number of index entries is read. If those have few keys, each further key is found by a
 statement of its own, in which the previous key is a constant.
 
-These queries select a key's oldest row, even if a later one has a lease. The claim then finds the head.
+In an ordered table, these queries select a key's oldest row, even if a later one has a lease. The claim then finds the
+head. In a fair table, a key whose entries are not all read counts as having work if its first row is due, even if that
+is leased. The claim then finds out whether another row follows.
 
 For example, ten keys have 1,000 rows each. A page reads 512 entries, which all belong to the first key. That is fewer
 than 32 keys, so the next round trip seeks 2 more keys, and the one after it 16. It finds only 7, so the page ends
@@ -17,7 +19,7 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Any, Final
 
-from links.sql.model.ddl import IndexSpec, key_index
+from links.sql.model.ddl import IndexSpec
 from links.sql.model.key_statements import KeyStatements, Rows
 from links.sql.model.session import Query, Result, Session
 from links.sql.model.statements import Statements
@@ -34,7 +36,7 @@ That takes fewer round trips than reading all their index entries, and little mo
 
 
 class MysqlKeys(KeyStatements):
-    """The queries that search an ordered table for keys on MySQL. `hint` returns the clause that forces an index."""
+    """The queries that search a table for keys on MySQL. `hint` returns the clause that forces an index."""
 
     def __init__(self, queue: Statements[Any], hint: Callable[[IndexSpec], str]) -> None:
         super().__init__(queue)
@@ -46,14 +48,25 @@ class MysqlKeys(KeyStatements):
 
     def _entries(self, condition: str, columns: str, limit: int) -> str:
         key = f"h.{self.key.sql}"
-        row_id = f"h.{self._queue.id.sql}"
-        rows = self._rows("h", key_index(self._roles), f"{key} {condition}")
-        return f"SELECT {key}, {columns} {rows} ORDER BY {key}, {row_id} LIMIT {limit}"
+        rows = self._rows("h", self.index, f"{key} {condition}")
+        return f"SELECT {key}, {columns} {rows} {self._order_by('h', self.index.order)} LIMIT {limit}"
+
+    def _id_if(self, condition: str) -> str:
+        return f"CASE WHEN {condition} THEN h.{self._queue.id.sql} END"
 
     def _page(self, start: str) -> str:
-        """Select the keys of some index entries, and as a third column how many of those each has."""
+        """Select the keys of some index entries, and as the last column how many of those each has.
+
+        In a fair table, the third column is the id of a row that is due, whether or not it is leased.
+        """
         queue = self._queue
         key = self.key.sql
+        if queue.table.fair:
+            ids = f"{self._id_if(queue.claimable)} AS found_0, {self._id_if(queue.due)} AS found_1"
+            entries = self._entries(start, ids, _ENTRIES * self.PAGE)
+            columns = f"{key}, MIN(found_0), MIN(found_1), COUNT(*)"
+            return f"SELECT {columns} FROM ({entries}) AS r GROUP BY {key} ORDER BY {key}"
+
         row_id = self._queue.id.sql
         entries = self._entries(start, f"h.{row_id}", _ENTRIES * self.PAGE)
         keys = f"SELECT {key}, MIN({row_id}) AS found_0, COUNT(*) AS found_1 FROM ({entries}) AS r GROUP BY {key}"
@@ -62,8 +75,9 @@ class MysqlKeys(KeyStatements):
         return f"SELECT w.{key}, {head}, w.found_1 FROM {rows} ORDER BY w.{key}"
 
     def _seek(self, condition: str) -> str:
-        """Return a query for the first key that meets a comparison, with its oldest row's id if that is claimable."""
-        return self._entries(condition, f"CASE WHEN {self._queue.claimable} THEN h.{self._queue.id.sql} END", 1)
+        """Return a query for the first key that meets a comparison, with its first row's id if it may have work."""
+        queue = self._queue
+        return self._entries(condition, self._id_if(queue.due if queue.table.fair else queue.claimable), 1)
 
     @cached_property
     def one_key(self) -> str:
@@ -83,6 +97,9 @@ class MysqlKeys(KeyStatements):
         entries = _ENTRIES * self.PAGE
         is_full = sum(count for *_, count in rows) == entries
         after = rows[-1][0] if is_full else None
+        if is_full and self._queue.table.fair:  # The last key may have claimable rows beyond those that were read.
+            key, _, due_id, _ = rows[-1]
+            rows[-1] = (key, due_id)
         if len(rows) * _SEEK < entries:
             for count in (2, self.PAGE // 8, self.PAGE):  # a few at first, in case there are no more
                 if after is None:

@@ -21,12 +21,14 @@ import attrs
 
 from links.errors import PublishNotAccepted
 from links.sql.consuming.custom import CUSTOM_PARAMETERS, to_pyformat
-from links.sql.model.ddl import IndexSpec
+from links.sql.model.ddl import IndexSpec, lease_index
+from links.sql.model.key_limit_statements import KeyLimitStatements
 from links.sql.model.schema import Column, TableSchema, TimeCodec
 from links.sql.model.session import Parameters, Query
 from links.sql.model.statements import QueueSpec, Statements, all_of
 from links.sql.mysql.ddl import DDL
 from links.sql.mysql.keys import MysqlKeys
+from links.sql.table import keys_take_turns
 from links.sql.times import TimeFormat, to_micros
 from settlement.sql import SettlementAction, cause_of
 
@@ -272,7 +274,7 @@ class MysqlStatements(Statements[MysqlSchema]):
         self.not_skipped = f"({self.id.among('skip')}) IS NOT TRUE"  # an empty list is written as (NULL)
         self.next_attempt = f"CAST({self.next_attempt} AS SIGNED)"  # for an UNSIGNED column it would be a DECIMAL
         constant = [name for name in (self.table.group, self.table.processed_at, self.table.dead_at) if name]
-        keyless = [self.table.roles["partition_key"]] if self.table.ordered else []
+        keyless = [self.table.roles["partition_key"]] if keys_take_turns(self.table) else []
         index, leading = choose_index(schema.indexes, [*constant, *keyless], self.order)
         self.index_hint = _forced(index)
         self._has_own_index = index not in (None, "PRIMARY")
@@ -330,6 +332,10 @@ class MysqlStatements(Statements[MysqlSchema]):
         return to_pyformat(sql, known, _TOKENS), parameters
 
 
+class _KeyLimitStatements(KeyLimitStatements):
+    on_conflict = "ON DUPLICATE KEY UPDATE"
+
+
 class LeaseStatements(MysqlStatements):
     """A queue's SQL for leases on MySQL.
 
@@ -347,6 +353,11 @@ class LeaseStatements(MysqlStatements):
         lock_expired: Lock the rows of a FIFO group whose lease has expired, except for `held`.
         guard_keys: Take named locks for the keys of up to `limit` of the rows `ids`, and select those. Names are shared
             between versions.
+        guard_key: Take the named lock of the `key` of a fair table. Selects 0 if another session has it, and nothing if
+            the key has no rows.
+        claim_ready: Like `claim`, for the rows of the `key` of a fair table.
+        claim_fresh: Like `claim_ready`, for the rows without a lease.
+        claim_expired: Like `claim_ready`, for the rows whose leases have expired.
     """
 
     checked = (
@@ -360,6 +371,10 @@ class LeaseStatements(MysqlStatements):
         "lock_expired",
         "guard_keys",
         "claim_heads",
+        "guard_key",
+        "claim_ready",
+        "claim_fresh",
+        "claim_expired",
     )
 
     def __init__(self, spec: QueueSpec, schema: MysqlSchema) -> None:
@@ -371,8 +386,7 @@ class LeaseStatements(MysqlStatements):
         self.guard_keys = self.claim_heads = ""
         if self.table.ordered:
             self.keys = self._keys = MysqlKeys(self, self._hint)
-            # Keys that are equal under the column's collation have the same weights, but for trailing spaces.
-            name = self._lock_name(f"COALESCE(%(group)s, ''), ':', HEX(WEIGHT_STRING(RTRIM({self.keys.key.ref})))")
+            name = self._key_lock_name
             rows = f"FROM {schema.by_key(self.table.id)} WHERE {self.by_ids}"
             won = f"CASE WHEN {self.claimable} THEN GET_LOCK({name}, 0) END"
             self.guard_keys = f"SELECT {self.id.as_id} {rows} AND {won} LIMIT %(limit)s"
@@ -380,6 +394,23 @@ class LeaseStatements(MysqlStatements):
             self.claim_heads = self.claim_heads_of(["key"])
 
         select = f"SELECT {expiry}, {', '.join(self.selected())}"
+        self.guard_key = self.claim_ready = self.claim_fresh = self.claim_expired = ""
+        if self.table.fair:
+            keys = self.keys = self._keys = MysqlKeys(self, self._hint)
+            by_turn = self._hint(keys.index)
+            has_key = keys.key.equals("key")
+            ready = all_of(has_key, self.claimable, self.not_skipped)
+            self.claim_ready = f"{select} {self._first_in(by_turn, ready, self.claim_lock)}"
+            if spec.key_limit is not None:
+                self.key_limit = _KeyLimitStatements(self, spec.key_limit, DDL)
+                any_row = f"FROM {schema.sql} AS j{by_turn} WHERE {has_key} LIMIT 1"
+                self.guard_key = f"SELECT GET_LOCK({self._key_lock_name}, 0) {any_row}"
+                fresh = f"{ready} AND {self.lease.sql} IS NULL"
+                expired = f"{ready} AND {self.lease.sql} IS NOT NULL"
+                by_lease = self._hint(lease_index(self.table.roles))
+                self.claim_fresh = f"{select} {self._first_in(by_turn, fresh, self.claim_lock)}"
+                self.claim_expired = f"{select} {self._first_in(by_lease, expired, self.claim_lock)}"
+
         self.claim = f"{select} {self.next_rows(lock=self.claim_lock)}"
         self.claim_one = f"{select} {self.next_rows(self.id.equals('id'), lock=self.claim_lock)}"
         self.take = self.update(", ".join(filter(None, (until, self.increment))))
@@ -396,6 +427,14 @@ class LeaseStatements(MysqlStatements):
             others = all_of(expired, f"({self.id.among('held')}) IS NOT TRUE")
             source = self._found("", others, [self.table.id])
             self.lock_expired = f"SELECT {self.id.ref} {source} WHERE {expired}{self.claim_lock}"
+
+    @property
+    def _key_lock_name(self) -> str:
+        """SQL for the name of the lock on the key of row `j`.
+
+        Keys that are equal under the column's collation have the same weights, but for trailing spaces.
+        """
+        return self._lock_name(f"COALESCE(%(group)s, ''), ':', HEX(WEIGHT_STRING(RTRIM({self._keys.key.ref})))")
 
     def headers_with_cause(self, column: Column) -> str:
         stored = column.ref
@@ -460,10 +499,15 @@ class LeaseStatements(MysqlStatements):
         )
 
     def _first(self, where: str, lock: str = "") -> str:
-        """Return clauses that find the next rows without locking, then lock each by id if it is still claimable."""
-        if not (lock and self._has_own_index and self.schema.merges):
+        if not self._has_own_index:
             return super()._first(where, lock)
-        source = self._found(self.index_hint, where, self.order)
+        return self._first_in(self.index_hint, where, lock)
+
+    def _first_in(self, hint: str, where: str, lock: str) -> str:
+        """Return clauses that find the next rows in an index without locking, then lock those still claimable by id."""
+        if not (lock and hint and self.schema.merges):
+            return f"FROM {self.schema.sql} AS j{hint} WHERE {where} {self.order_by} LIMIT %(limit)s{lock}"
+        source = self._found(hint, where, self.order)
         order = ", ".join(f"found.found_{number}" for number in range(len(self.order)))
         return f"{source} WHERE {self.claimable} ORDER BY {order} LIMIT %(limit)s{lock}"
 

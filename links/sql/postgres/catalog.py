@@ -519,7 +519,7 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
 
     def key_problem(self, session: PostgresSession, column: PostgresColumn) -> str | None:
         if column.category in {"A", "C"} or column.base_type in {*JSON_TYPES, "citext"}:
-            return f"is {column.type}, which ordered=True does not support; use a type such as text, bigint or uuid"
+            return f"is {column.type}, which ordered or fair keys cannot have; use a type such as text, bigint or uuid"
         if column.textual and session.connection.info.parameter_status("server_encoding") == "SQL_ASCII":
             return (
                 f"is {column.type} in a database whose encoding is SQL_ASCII, so a key that is not valid UTF-8 would "

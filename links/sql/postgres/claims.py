@@ -9,8 +9,9 @@ locked instead of waiting, and as much as possible travels together. The SQL is 
 * Under advisory locks, one statement tries the locks of the first rows. If it gets no row although more may be due, a
   slower statement follows that passes over the locks that are held.
 
-A *guard* is a transaction-level advisory lock on a FIFO group or an ordered table's key, which a statement before the
-claim tries to take. If another consumer has a FIFO group's guard, the claim returns None instead of no rows.
+A *guard* is a transaction-level advisory lock on a FIFO group, or on a key that is ordered or has a limit. A statement
+before the claim tries to take it. If another consumer has a FIFO group's guard, the claim returns None
+instead of no rows.
 
 For example, `settle_and_claim` gets an ack for row 7, a delay for row 8, an ack for row 9, and a request for three
 rows. It sends three statements together: one that finishes 7 and 9, one that delays 8, and the claim. If another
@@ -31,7 +32,7 @@ from links.errors import OperationFailed
 from links.sql.consuming.claims import Candidate, Candidates, ClaimRequest, ClaimResult
 from links.sql.consuming.custom import custom_lock
 from links.sql.consuming.moves import destination_of
-from links.sql.leases.store import HeadsClaimed, LeaseStore, batch_key
+from links.sql.leases.store import HeadsClaimed, KeysClaimed, LeaseStore, batch_key
 from links.sql.locks.advisory_locks import ATTEMPT_SUPPRESSED, AdvisoryStore
 from links.sql.locks.row_locks import RowLockStore
 from links.sql.model.codec import ClaimedRow, Token
@@ -86,6 +87,14 @@ def _heads_claimed(rows: list[ClaimedRow], ids: Sequence[Any], guard: Result, li
     # The guard stops at its limit, so the ids after the last one that it locked have not been tried.
     tried = ids[: max(positions)] if len(positions) == limit else ids
     return HeadsClaimed(rows, tried, [ids[position - 1] for position in positions])
+
+
+def _keys_claimed(rows: list[ClaimedRow], wanted: Mapping[Any, int], guards: Sequence[Result]) -> KeysClaimed:
+    """Describe a claim of some keys' rows, given the result of its `guard_limited` if it had one."""
+    if not guards:
+        return KeysClaimed(rows)
+    locked = {*(guards[0].value or ())}
+    return KeysClaimed(rows, [key for position, key in enumerate(wanted, 1) if position not in locked])
 
 
 class _Writes(NamedTuple):
@@ -185,6 +194,24 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         parameters = {"group": self.queue.group, "lease": self._lease, "ids": array(ids), "limit": request.limit}
         return [(guard, parameters), (self.queue.statements.claim_heads, parameters)]
 
+    async def claim_keys(
+        self, session: PostgresSession, wanted: Mapping[Any, int], request: ClaimRequest
+    ) -> KeysClaimed:
+        self._plans.busy = True
+        await self._check_plans(session)
+        queries = self._claim_of_keys(wanted, request)
+        binary = self.queue.statements.binary
+        *guards, claim = await session.pipeline_after(self._update_waits(session), *queries, binary=binary)
+        return _keys_claimed(await self._claimed(session, [claim]) or [], wanted, guards)
+
+    def _claim_of_keys(self, wanted: Mapping[Any, int], request: ClaimRequest) -> list[Query]:
+        """Return the statement that leases rows of some keys of a fair table, after any that locks those keys."""
+        statements = self.queue.statements
+        skip = request.excluded()
+        parameters = {"lease": self._lease, "keys": [*wanted], "counts": array([*wanted.values()]), "skip": array(skip)}
+        claim = statements.skipping(with_limit(statements.claim_keys, max(wanted.values())), len(skip))
+        return [(sql, parameters) for sql in (statements.guard_limited, claim) if sql]
+
     def candidates_query(self, request: ClaimRequest) -> tuple[str, dict[str, Any]]:
         sql, parameters = super().candidates_query(request)
         return with_limit(sql, request.limit), parameters
@@ -270,6 +297,23 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         guard, claim = self._guard_and_claim(self.queue.statements.guard_keys, ids, request)
         (guarded,), changed, found = await self._write_between(session, [guard], writes, [claim])
         return changed, None if found is None else _heads_claimed(found, ids, guarded, request.limit)
+
+    async def settle_and_claim_keys(
+        self,
+        session: PostgresSession,
+        actions: Sequence[SettlementAction],
+        tokens: Sequence[Token],
+        wanted: Mapping[Any, int],
+        request: ClaimRequest,
+    ) -> tuple[Collection[int], KeysClaimed | None] | None:
+        if request.limit > self.rows_per_statement:
+            return None
+        writes = self._writes(session, actions, tokens)
+        await self._check_plans(session)  # after the building of the writes, as in `settle_and_claim`
+
+        *guards, claim = self._claim_of_keys(wanted, request)
+        guarded, changed, found = await self._write_between(session, guards, writes, [claim])
+        return changed, None if found is None else _keys_claimed(found, wanted, guarded)
 
     def _writes(
         self, session: PostgresSession, actions: Sequence[SettlementAction], tokens: Sequence[Token]

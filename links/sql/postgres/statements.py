@@ -19,11 +19,13 @@ from typing import Any, Final, cast
 import attrs
 
 from links.sql.consuming.custom import CUSTOM_PARAMETERS, to_pyformat
-from links.sql.model.ddl import key_index
+from links.sql.model.ddl import LIMIT_KEY, LIMIT_NEXT_AT, LIMIT_QUEUE
+from links.sql.model.key_limit_statements import KeyLimitStatements
 from links.sql.model.key_statements import KeyStatements
 from links.sql.model.schema import Column, TableSchema, TimeCodec
 from links.sql.model.session import Parameters, Query
-from links.sql.model.statements import MovedRow, MoveStatements, QueueSpec, Statements, all_of
+from links.sql.model.statements import KeyLimit, MovedRow, MoveStatements, QueueSpec, Statements, all_of
+from links.sql.postgres.ddl import DDL
 from links.sql.times import TimeFormat, to_micros, wall_clock
 from settlement.failures import PLACE_HEADER
 from settlement.sql import CAUSE_HEADER
@@ -56,6 +58,8 @@ _GUARD_SETTING: Final = "trio_settlement.guard"
 """The transaction-local setting that tells a claim whether the previous statement has locked its FIFO group."""
 _HEADS_SETTING: Final = "trio_settlement.heads"
 """The transaction-local setting that tells a claim the ids of the rows whose keys the previous statement locked."""
+_GUARD_PAUSES: Final = (0.001, 0.001, 0.002)
+"""The seconds that a claim waits before each further try to lock a key that has a limit."""
 _CUSTOM: Final = {name: f"%({name})s" for name in CUSTOM_PARAMETERS} | {"key": "%(key)s::text"}
 
 
@@ -308,7 +312,7 @@ class PostgresStatements(Statements[PostgresSchema]):
         empty: list[Any] = []
         return (
             super().sample_parameters()
-            | dict.fromkeys(("tokens", "attempts", "delays"), empty)
+            | dict.fromkeys(("tokens", "attempts", "delays", "keys", "counts"), empty)
             | {"limit": 1, "wanted": 1}
         )
 
@@ -375,16 +379,29 @@ class PostgresStatements(Statements[PostgresSchema]):
 
 
 class _Keys(KeyStatements):
-    """The queries that search an ordered table for keys that have work, adapted to PostgreSQL's planner."""
+    """The queries that search a table for keys that have work, adapted to PostgreSQL's planner.
+
+    They never find a key with an equality. The planner might then scan another index, if one key has most of the rows.
+    """
+
+    def _in_order(self, alias: str) -> str:
+        return self._order_by(alias, self.index.order)
 
     def _oldest(self, key: str) -> str:
-        """Return the clauses that sort a key's rows by id, finding the key with BETWEEN.
+        rows = self._rows("h", self.index, f"h.{self.key.sql} BETWEEN {key} AND {key}")
+        return f"{rows} {self._in_order('h')}"
 
-        Given an equality, the planner may scan the primary key instead, if one key has most of the rows.
-        """
-        column = f"h.{self.key.sql}"
-        rows = self._rows("h", key_index(self._roles), f"{column} BETWEEN {key} AND {key}")
-        return f"{rows} ORDER BY {column}, h.{self._queue.id.sql}"
+    def ready_rows(self, alias: str, key: str, *conditions: str) -> str:
+        column = f"{alias}.{self.key.sql}"
+        due = self._queue.schema[self._roles["retry_after"]]
+        # Only a comparison of rows ends the scan at the key's first row that is not due. It would leave out NULL.
+        end = f"{column} <= {key}" if due.nullable else f"({column}, {alias}.{due.sql}) <= ({key}, {due.time.now})"
+        where = all_of(f"{column} >= {key}", end, self._queue.claimable, *conditions)
+        return f"{self._rows(alias, self.index, where)} {self._in_order(alias)}"
+
+    def keyless_rows(self, where: str) -> str:
+        """Return the clauses from FROM to ORDER BY for a fair table's rows without a key that meet `where`."""
+        return f"FROM {self._table} AS j WHERE {where} {self._in_order('j')}"
 
     @property
     def successor(self) -> str:
@@ -403,6 +420,10 @@ class LeaseStatements(PostgresStatements):
             return their positions. The locks' numbers are shared between versions.
         guard_successors: Lock the keys of the rows `ids`, before those are settled, to claim the rows that follow them.
         claim_heads: Lease each row that either guard has chosen, if it is the next row of its key.
+        guard_limited: Lock the `keys` of a fair table that has a limit, until the transaction ends, and return the
+            positions of those that it got. The locks are those of `guard_keys`.
+        claim_keys: Lease rows of each of the `keys` of a fair table, up to the number in `counts`, which is at most
+            `limit`. Under a limit, it takes only what that allows, and only from keys that `guard_limited` has locked.
     """
 
     checked = (
@@ -412,6 +433,8 @@ class LeaseStatements(PostgresStatements):
         "guard_keys",
         "guard_successors",
         "claim_heads",
+        "guard_limited",
+        "claim_keys",
         "lock",
         "extend",
         "read_leases",
@@ -445,6 +468,16 @@ class LeaseStatements(PostgresStatements):
             heads = f"{source} {self.id.ref} = ANY ({guarded}) AND {keys.claimable}{self.claim_lock}"
             self.claim_heads = self._lease_rows(heads)
 
+        self.guard_limited = self.claim_keys = ""
+        if self.table.fair:
+            self.keys = _Keys(self)
+            if spec.key_limit is None:
+                self.claim_keys = self._lease_rows(self._rows_of_keys())
+            else:
+                self.key_limit = KeyLimitStatements(self, spec.key_limit, DDL)
+                self.guard_limited = self._guard_limited()
+                self.claim_keys = self._claim_limited(spec.key_limit)
+
         self.claim = self._claim()
         self.claim_one = self._claim(f"{self.id.ref} = {self.id.bound('id')}")
         self.lock = f"{self._held('UPDATE')} SELECT n, true FROM held"
@@ -466,6 +499,86 @@ class LeaseStatements(PostgresStatements):
             return f"hashtextextended({key.ref}, {self._queue_hash}) + 31"
         return f"hash_array_extended(ARRAY[{key.ref}], {self._queue_hash})"
 
+    def _first(self, where: str, lock: str = "") -> str:
+        if not self.table.fair:
+            return super()._first(where, lock)
+        return f"{self.keys.keyless_rows(where)} LIMIT %(limit)s{lock}"
+
+    def _wanted_keys(self) -> str:
+        """Return a FROM item `w` that lists the parameters `keys` and `counts`, with their positions.
+
+        The subqueries hide the arrays' lengths. If the planner knew them, it would plan each claim anew.
+        """
+        arrays = f"(SELECT {self.keys.key.bound('keys')}[]), (SELECT %(counts)s::bigint[])"
+        return f"unnest({arrays}) WITH ORDINALITY AS w(wanted_key, wanted_rows, wanted_position)"
+
+    def _locked(self, rows: str, most: str) -> str:
+        """Return a query that locks up to `most` of some rows, which are given as the clauses from FROM on.
+
+        The inner limit is a constant. Without it, the planner would expect a tenth of the rows, and compile the query.
+        """
+        return f"(SELECT * FROM (SELECT j.* {rows} LIMIT %(limit)s{self.claim_lock}) AS r LIMIT {most})"
+
+    def _rows_of_keys(self) -> str:
+        """Return the FROM clause that locks the wanted rows of each key of a fair table."""
+        rows = self.keys.ready_rows("j", "w.wanted_key", self.not_skipped)
+        return f"FROM {self._wanted_keys()}, LATERAL {self._locked(rows, 'w.wanted_rows')} AS j"
+
+    def _guard_limited(self) -> str:
+        """Return the statement `guard_limited`. It tries each lock a few times, because other claims hold it briefly.
+
+        Waiting without a limit would let one stalled connection stop all the workers of the table.
+        """
+        key = self.keys.key
+        won = f"WHEN pg_try_advisory_xact_lock({self._key_hash(key)}) THEN true"
+        again = " ".join(f"WHEN pg_sleep({pause}) IS NULL THEN false {won}" for pause in _GUARD_PAUSES)
+        keys = f"unnest((SELECT {key.bound('keys')}[])) WITH ORDINALITY AS j({key.sql}, n)"
+        remember = f"set_config('{_HEADS_SETTING}', COALESCE(array_agg(n), '{{}}')::text, true) = '{{}}'"
+        return f"SELECT array_agg(n), {remember} FROM {keys} WHERE CASE {won} {again} END"
+
+    def _claim_limited(self, key_limit: KeyLimit) -> str:
+        """Return `claim_keys` under a limit. This is `settlement.key_limits.allowance` in SQL, to save a round trip."""
+        keys: _Keys = self.keys
+        times: KeyLimitStatements = self.key_limit
+        key = "w.wanted_key"
+        concurrency = key_limit.limit.concurrency
+        guarded = f"w.wanted_position = ANY (CAST((SELECT current_setting('{_HEADS_SETTING}')) AS bigint[]))"
+        waits = f"SELECT 1 FROM {times.table} AS l WHERE {times.is_waiting} AND l.{LIMIT_KEY} = {key}"
+        # OFFSET keeps the planner from locking a key's rows before it tests these conditions.
+        source = f"FROM (SELECT * FROM {self._wanted_keys()} WHERE {guarded} AND ({waits}) IS NULL OFFSET 0) AS w"
+
+        if concurrency is None:
+            rows = self._locked(keys.ready_rows("j", key, self.not_skipped), "w.wanted_rows")
+        else:
+            leased = keys.leased_rows("h", f"h.{keys.key.sql} = {key}")
+            counts = f"count(*) AS all_leases, count(*) FILTER (WHERE {self.unexpired}) AS live_leases"
+            source += f", LATERAL (SELECT {counts} {leased}) AS c"
+            expired = self._locked(
+                keys.leased_rows("j", all_of(f"{keys.key.ref} = {key}", keys.expired(), self.not_skipped)),
+                f"GREATEST(LEAST(c.all_leases, {concurrency}) - c.live_leases, 0)",
+            )
+            fresh = self._locked(
+                keys.ready_rows("j", key, f"{self.lease.ref} IS NULL", self.not_skipped),
+                f"GREATEST({concurrency} - c.all_leases, 0)",
+            )
+            rows = f"({expired} UNION ALL {fresh} LIMIT w.wanted_rows)"
+        return self._lease_rows(f"{source}, LATERAL {rows} AS j", also=self._take_turns(times))
+
+    def _take_turns(self, times: KeyLimitStatements) -> str:
+        """Return a CTE that moves the next time of each key in the CTE `due` as `Pace.next_time` does, if it has to."""
+        pace = times.pace
+        if not pace.step:
+            return ""
+        key = f"c{1 + self.selected().index(self.keys.key.as_content)}"
+        earliest = f"({DDL.unix_time} - {pace.catch_up!r})"
+        turns = f"SELECT {times.queue}, {key}, {earliest} + count(*) * {pace.step!r} FROM due GROUP BY {key}"
+        steps = f"EXCLUDED.{LIMIT_NEXT_AT} - {earliest}"
+        return (
+            f", trio_settlement_turns AS (INSERT INTO {times.table} AS l ({LIMIT_QUEUE}, {LIMIT_KEY}, {LIMIT_NEXT_AT}) "
+            f"{turns} ON CONFLICT ({LIMIT_QUEUE}, {LIMIT_KEY}) DO UPDATE "
+            f"SET {LIMIT_NEXT_AT} = GREATEST(l.{LIMIT_NEXT_AT}, {earliest}) + ({steps}))"
+        )
+
     def _claim(self, *conditions: str) -> str:
         table = self.schema.sql
         expired = ""
@@ -479,8 +592,11 @@ class LeaseStatements(PostgresStatements):
             conditions += (self.guarded, f"(SELECT count(*) {leased} IS NOT NULL) = (SELECT count(*) FROM expired)")
         return self._lease_rows(self.next_rows(*conditions, lock=self.claim_lock), expired)
 
-    def _lease_rows(self, source: str, cte: str = "") -> str:
-        """Lease the rows that `source` locks for `lease` seconds, and return the token and `selected` of each."""
+    def _lease_rows(self, source: str, cte: str = "", *, also: str = "") -> str:
+        """Lease the rows that `source` locks for `lease` seconds, and return the token and `selected` of each.
+
+        `cte` precedes the statement's own CTEs, and `also` follows them.
+        """
         table = self.schema.sql
         inner, outer = self._claimed_columns("d", "l.attempt")
         return (
@@ -489,8 +605,8 @@ class LeaseStatements(PostgresStatements):
             f"leased AS (UPDATE {table} j SET {', '.join(filter(None, (self._renew, self.increment)))} "
             # The planner cannot know this limit. Knowing of many rows, it would read the whole table to find them.
             "FROM (SELECT n, c0 FROM numbered LIMIT (SELECT count(*) FROM due)) d "
-            f"WHERE {self.id.ref} = d.c0 RETURNING d.n, {self._new_token} AS token, {self.stored_attempt} AS attempt) "
-            f"SELECT l.token, {outer} FROM numbered d LEFT JOIN leased l USING (n) ORDER BY n"
+            f"WHERE {self.id.ref} = d.c0 RETURNING d.n, {self._new_token} AS token, {self.stored_attempt} AS attempt)"
+            f"{also} SELECT l.token, {outer} FROM numbered d LEFT JOIN leased l USING (n) ORDER BY n"
         )
 
     def _held(self, strength: str, condition: str = "") -> str:

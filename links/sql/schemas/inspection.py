@@ -47,7 +47,7 @@ class Inspect(Operation):
         tables: Hashable = (spec.table, spec.dead_letter)
         if self._across_tables:
             tables = spec.table.renamed("any")
-        key = (tables, spec.strategy, self._connections, *spec.custom.items())
+        key = (tables, spec.strategy, self._connections, spec.key_limit, *spec.custom.items())
         return Lane(spec.table.name, merge_keys=(key,))
 
     async def run(self, session: Session) -> None:

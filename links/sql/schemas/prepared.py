@@ -34,6 +34,7 @@ _CROWD: Final = 500
 """How many rows that are not due yet make a priority *crowded*, so that it pays to give it an index scan of its own."""
 _MAX_CROWDED: Final = 16
 """The most priorities to which a claim gives index scans of their own."""
+_CREATE_LIMITS: Final = "create it with `trio-settlement create` or a migration"
 
 
 class EveryRowFails(StatementFailed):
@@ -134,7 +135,8 @@ class PreparedQueue(Generic[Q]):
         """False if this user may be unable to look up ids in the dead-letter table."""
         self.may_write_headers = True
         """Whether retries store their cause in the headers column. False once this user was denied that update."""
-        self.cache = SchemaCache(catalog, self.tables, self._inspect)
+        times = [] if spec.key_limit is None else [spec.key_limit.table]
+        self.cache = SchemaCache(catalog, [*self.tables, *times], self._inspect)
         self._data_checked_at = -math.inf
         self._warned: set[str] = set()
         self._next_crowding_check = math.inf
@@ -252,6 +254,12 @@ class PreparedQueue(Generic[Q]):
         validator = Validator(session, self.catalog, str(spec))
         self.own_table_fits = False
         statements = self._build(spec, await validator.queue(spec))
+        if spec.key_limit is not None:
+            limit, times = spec.key_limit
+            subject = f"{spec}: table {times!r} for limit {limit.name!r}"
+            self.own_table_fits = True  # Finished jobs can be settled without that table.
+            await Validator(session, self.catalog, subject).describe(times, remedy=_CREATE_LIMITS)
+            self.own_table_fits = False
         warnings = await validator.statements(statements)
         self.own_table_fits = True
 

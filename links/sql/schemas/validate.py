@@ -19,7 +19,7 @@ from links.sql.model.schema import Column, ForeignKey, TableSchema
 from links.sql.model.session import Failure, Parameters, Session, StatementFailed
 from links.sql.model.statements import QueueSpec, Statements, key_columns, no_unique_index
 from links.sql.schemas.catalog import GRANT, Catalog
-from links.sql.table import InboxColumns, OutboxTable, Table, fields_of, split_name, time_format
+from links.sql.table import InboxColumns, OutboxTable, Table, fields_of, keys_take_turns, split_name, time_format
 from links.sql.times import parse_format
 from settlement.policy import Policy
 from settlement.sql import AdvisoryLock
@@ -297,7 +297,7 @@ class Validator:
                 problem = self._value_problem(schema, role, schema[name])
                 if not problem:
                     problem = self._catalog.column_problem(schema, role, name, fifo=table.fifo)
-                if not problem and role == "partition_key" and table.ordered:
+                if not problem and role == "partition_key" and keys_take_turns(table):
                     problem = self._catalog.key_problem(self._session, schema[name])
             if problem:
                 problems.append(f"column {name!r} ({role}) {problem}")
@@ -428,7 +428,7 @@ class Validator:
         return None
 
     async def _index_problem(self, statements: Statements[Any]) -> str | None:
-        """Check the indexes that `fifo` or `ordered` needs."""
+        """Check the indexes that `fifo`, `ordered` or `fair` needs."""
         session = self._session
         catalog = self._catalog
         schema = statements.schema
@@ -444,7 +444,8 @@ class Validator:
                 "each claim reads every row of its FIFO group to check whether one is in flight, so claims slow down "
                 f"as the group grows; create the index: {advice}"
             )
-        return f"ordered=True lacks an index, so claims read many rows and slow down as the table grows; run: {advice}"
+        option = "fair" if statements.table.fair else "ordered"
+        return f"{option}=True lacks an index, so claims read many rows and slow down as the table grows; run: {advice}"
 
     async def _all_valid(self, statements: Sequence[tuple[str, Parameters]]) -> bool:
         """Try built-in statements together. After False, `_dry_run` must check each, which names the one that fails."""

@@ -10,9 +10,10 @@ from typing import Any, Final, cast
 
 from links.errors import LinkRefused
 from links.sql.consuming.claims import Candidate, Candidates, ClaimRequest, ClaimResult
-from links.sql.leases.store import HeadsClaimed, LeaseStore
+from links.sql.leases.store import HeadsClaimed, KeysClaimed, LeaseStore
 from links.sql.locks.advisory_locks import ATTEMPT_SUPPRESSED, AdvisoryStore
 from links.sql.model.codec import ClaimedRow, Token
+from links.sql.model.key_limit_statements import KeyLimitStatements
 from links.sql.model.session import NoRowsAffected, Parameters
 from links.sql.schemas.prepared import PreparedQueue
 from links.sql.sqlite.catalog import canonical_name
@@ -44,14 +45,17 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
         self._last_expiry = expiry
         return cast("SqliteTime", self.queue.statements.lease.time).not_before(expiry)
 
-    async def _select(self, session: SqliteSession, sql: str, request: ClaimRequest, only: Any = None) -> list[Any]:
+    async def _select(
+        self, session: SqliteSession, sql: str, request: ClaimRequest, only: Any = None, key: Any = None
+    ) -> list[Any]:
         """Run a query whose first column is the id, reading further if skipped rows come first."""
         size = request.limit
         limit = request.limit
         held = request.held
         skipped = request.skipped
         while True:  # finitely many are excluded
-            found = (await session.execute(sql, {"group": self.queue.group, "limit": size, "id": only})).rows
+            parameters = {"group": self.queue.group, "limit": size, "id": only, "key": key}
+            found = (await session.execute(sql, parameters)).rows
             rows = [row for row in found if row[0] not in held and row[0] not in skipped]
             if len(found) < size or len(rows) >= limit:
                 return rows[:limit]
@@ -77,6 +81,30 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
         async with session.atomic():
             found = await session.execute(self.queue.statements.claim_heads, {"group": self.queue.group, "ids": ids})
             return HeadsClaimed(await self._take(session, found.rows), ids)
+
+    async def claim_keys(self, session: SqliteSession, wanted: Mapping[Any, int], request: ClaimRequest) -> KeysClaimed:
+        limit: KeyLimitStatements | None = self.queue.statements.key_limit
+        found: dict[Any, Any] = {}
+        async with session.atomic():
+            for key, count in wanted.items():
+                of_key: list[Any] = []
+                for sql, most in await self._reads_of_key(session, key, count):
+                    of_key += await self._select(session, sql, request._replace(limit=most), key=key)
+                found.update((row[0], row) for row in of_key[:count])  # Two spellings of a key find the same rows.
+            rows = await self._take(session, [*found.values()])
+            if limit is not None:
+                await session.pipeline(*limit.turns_taken(row.key for row in rows))
+        return KeysClaimed(rows)
+
+    async def _reads_of_key(self, session: SqliteSession, key: Any, wanted: int) -> list[tuple[str, int]]:
+        """Return the queries for the rows of a key that may be claimed, each with the most rows to take from it."""
+        statements = self.queue.statements
+        limit: KeyLimitStatements | None = statements.key_limit
+        if limit is None:
+            return [(statements.claim_ready, wanted)]
+        allowed = limit.allowance(await session.pipeline(*limit.use_of([key])), wanted)
+        reads = [(statements.claim_expired, allowed.expired), (statements.claim_fresh, allowed.fresh)]
+        return [(sql, most) for sql, most in reads if most]
 
     async def _take(self, session: SqliteSession, found: Sequence[Any]) -> list[ClaimedRow]:
         """Lease rows that the open transaction has read."""

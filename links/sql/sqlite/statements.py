@@ -18,10 +18,12 @@ from typing import Any, ClassVar, Final, NoReturn
 
 import attrs
 
+from links.sql.model.key_limit_statements import KeyLimitStatements
 from links.sql.model.key_statements import KeyStatements
 from links.sql.model.schema import Column, TableSchema, TimeCodec
 from links.sql.model.session import Parameters, StatementFailed
 from links.sql.model.statements import QueueSpec, Statements, all_of
+from links.sql.sqlite.ddl import DDL
 from links.sql.times import TimeFormat, to_micros, wall_clock
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
@@ -276,10 +278,30 @@ class SqliteStatements(Statements[SqliteSchema]):
         return dict.fromkeys(super().sample_parameters(), 0)
 
 
-class LeaseStatements(SqliteStatements):
-    """A queue's SQL for leases on SQLite. The parameters `id`, `token` (the expiry) and `attempt` identify a claim."""
+class _KeyLimitStatements(KeyLimitStatements):
+    greatest = "MAX"
 
-    checked = ("claim", "claim_heads", "take", "extend", "leased_in_group", "read_leases")
+
+class LeaseStatements(SqliteStatements):
+    """A queue's SQL for leases on SQLite. The parameters `id`, `token` (the expiry) and `attempt` identify a claim.
+
+    Attributes:
+        claim_ready: Select the first `limit` claimable rows of the `key` of a fair table.
+        claim_fresh: Like `claim_ready`, for the rows without a lease.
+        claim_expired: Like `claim_ready`, for the rows whose leases have expired.
+    """
+
+    checked = (
+        "claim",
+        "claim_heads",
+        "claim_ready",
+        "claim_fresh",
+        "claim_expired",
+        "take",
+        "extend",
+        "leased_in_group",
+        "read_leases",
+    )
 
     def __init__(self, spec: QueueSpec, schema: SqliteSchema) -> None:
         super().__init__(spec, schema)
@@ -291,6 +313,17 @@ class LeaseStatements(SqliteStatements):
             keys = self.keys = KeyStatements(self)
             heads = f"FROM {schema.sql} AS j WHERE {self.by_ids} AND {keys.claimable}"
             self.claim_heads = f"SELECT {', '.join(self.selected())} {heads}"
+        self.claim_ready = self.claim_fresh = self.claim_expired = ""
+        if self.table.fair:
+            keys = self.keys = KeyStatements(self)
+            select = f"SELECT {', '.join(self.selected())}"
+            self.claim_ready = f"{select} {keys.ready_rows('j', '%(key)s')} LIMIT %(limit)s"
+            if spec.key_limit is not None:
+                self.key_limit = _KeyLimitStatements(self, spec.key_limit, DDL)
+                fresh = keys.ready_rows("j", "%(key)s", f"{self.lease.ref} IS NULL")
+                expired = keys.leased_rows("j", f"{keys.key.equals('key')} AND {keys.expired()}")
+                self.claim_fresh = f"{select} {fresh} LIMIT %(limit)s"
+                self.claim_expired = f"{select} {expired} LIMIT %(limit)s"
         self.claim = self.lock_next
         self.lock = self.read_leases
         self.claim_one = f"SELECT {', '.join(self.selected())} {self.next_rows(self.id.equals('id'))}"

@@ -45,7 +45,8 @@ def review_insert(table: Table[Any], row_id: Any, key: object) -> None:
         _review_order(table, row_id)
     if type(row_id) is not int or row_id <= 0:
         return
-    plain = attrs.evolve(table, priority=None, unique_key=None, ordered=False)  # type: ignore[misc]  # as in `renamed`
+    options: dict[str, Any] = {"priority": None, "unique_key": None, "ordered": False, "fair": False}
+    plain = attrs.evolve(table, **options)  # type: ignore[misc]  # as in `renamed`
     if table.id in table.generated or plain == Table.standard(table.name):
         warn_once(
             f"table {table.name!r}: insert(once=True) was given an id that the database can also generate; if the "

@@ -459,7 +459,7 @@ async def test_start_up_names_the_indexes_that_an_existing_table_lacks(site, tab
 async def test_a_key_column_that_cannot_be_sorted_is_refused(site):
     await site.create(attrs.evolve(WORK, ordered=False, partition_key=None))
     site.run("ALTER TABLE work ADD COLUMN partition_key json")
-    with pytest.raises(LinkRefused, match="which ordered=True does not support"):
+    with pytest.raises(LinkRefused, match="which ordered or fair keys cannot have"):
         async with consumer(site):
             pass
 

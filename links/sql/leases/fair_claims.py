@@ -1,0 +1,176 @@
+"""Claim the rows of a fair table, so that its keys take turns and each stays within its limit.
+
+`keyed_claims` finds the keys that have work. A claim divides its room evenly among the first keys in line, and takes
+each key's first rows that are due. With a limit, the search leaves out the keys that have to wait, and the claim checks
+again under a lock on each key.
+
+For example, a claim has room for eight rows, key "a" has 100,000 rows and key "b" has one. It asks for four of each,
+and gets five. Because "a" has given all that was asked of it, another claim follows at once, and takes three more. With
+a concurrency of two, the first claim gets three rows, and no other follows until one of them is settled.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+from links.sql.consuming.claims import Candidate, Candidates, ClaimRequest, ClaimResult
+from links.sql.leases.claims import Settled, leased, settle_at_once
+from links.sql.leases.fair_turns import FairTurns
+from links.sql.leases.keyed_claims import KeyedClaim
+from links.sql.leases.store import KeysClaimed, LeaseStore
+from links.sql.model.codec import Token
+from links.sql.model.key_limit_statements import KeyLimitStatements
+from links.sql.model.key_statements import Rows
+from links.sql.model.session import Session, StatementFailed
+from settlement.key_limits import KeyUse, allowance, divide
+from settlement.sql import SettlementAction
+
+_AFTER_BUSY_KEY: Final = 0.01
+"""The seconds after which a key that another claim had locked is tried again."""
+_LATE_SHARE: Final = 0.02
+"""The share of a rate's step by which a claim follows a key's next time, so that other keys' times can share it."""
+_MOST_LATE: Final = 0.5
+
+
+class FairClaim(KeyedClaim[FairTurns]):
+    """Lease up to `limit` rows of the keys whose turn it is, or rows without a key."""
+
+    def __init__(self, store: LeaseStore[Any, Any], request: ClaimRequest, turns: FairTurns) -> None:
+        super().__init__(store, request, turns)
+        self._has_read_keys = False
+        self._keys_have_more = False
+        """Whether a key has given all the rows that were asked of it, and may be allowed more now."""
+
+    @property
+    def _limit(self) -> KeyLimitStatements | None:
+        limit: KeyLimitStatements | None = self.store.queue.statements.key_limit
+        return limit
+
+    @property
+    def result(self) -> ClaimResult:
+        result = super().result
+        waits = [] if result.again_in is None else [result.again_in]
+        if self._keys_have_more and self.search.has_room:
+            waits.append(0.0)
+        if self._limit is not None and (next_time := self._turns.first_next_time) is not None:
+            late = min(self._limit.pace.step * _LATE_SHARE, _MOST_LATE)
+            waits.append(max(next_time - time.monotonic(), 0.0) + late)
+        return result._replace(again_in=min(waits, default=None))
+
+    async def run_with_settlement(
+        self, session: Session, actions: Sequence[SettlementAction], tokens: Sequence[Token]
+    ) -> Settled | None:
+        turns = self._turns
+        request = self.search.rest
+        started = time.monotonic()
+        turns.settling((token.id for token in tokens), started)
+        if not turns.may_skip_search(started):
+            return await settle_at_once(self.store, session, actions, tokens)
+
+        wanted = self._divide(request.limit, turns.offer(request.excludes))
+        result = await self.store.settle_and_claim_keys(session, actions, tokens, wanted, request)
+        if result is None:
+            return None
+        changed, claimed = result
+        if claimed is not None:
+            self.search.add(self._note(wanted, claimed, started))
+        return Settled(changed, claim_ended=not self.search.has_room)
+
+    async def _built_in(self, session: Session) -> None:
+        turns = self._turns
+        if self._limit is not None:
+            turns.time_passed(time.monotonic())
+            await self._clean_up(session, self._limit)
+        await super()._built_in(session)
+
+        laps = turns.laps
+        now = time.monotonic()
+        if self._has_read_keys and not laps.is_under_way and (not laps.had_several_pages or laps.pause_left(now) > 0):
+            turns.every_key_seen(now)
+
+    async def _clean_up(self, session: Session, limit: KeyLimitStatements) -> None:
+        """Delete stored next times that have long passed, if that is due, so that their table does not grow."""
+        if self._turns.needs_clean_up(time.monotonic()):
+            more = False
+            with contextlib.suppress(StatementFailed):  # If the table is unusable, the claim reports that.
+                more = await limit.delete_passed(session)
+            self._turns.clean_up_ended(time.monotonic(), more=more)
+
+    async def _allowed(self, session: Session, found: Rows) -> Rows:
+        self._has_read_keys = True
+        limit = self._limit
+        keys = [key for key, row_id, *_ in found if row_id is not None]
+        if limit is None or not keys:
+            return found
+
+        uses = limit.uses(await session.pipeline(*limit.use_of(keys)))
+        now = time.monotonic()
+        for key, use in uses.items():
+            if use.wait > 0:
+                self._turns.expect(key, now + use.wait)
+
+        def may_start(key: Any) -> bool:
+            return any(allowance(limit.limit, uses.get(key, KeyUse()), 1))
+
+        return [(key, row_id if may_start(key) else None) for key, row_id, *_ in found]
+
+    def _divide(self, room: int, keys: Mapping[Any, Any]) -> dict[Any, int]:
+        """Return how many rows to ask of each of the first keys in line."""
+        wanted = divide(min(room, self.store.rows_per_statement), keys)
+        if self._limit is None:
+            return wanted
+        burst = self._limit.pace.burst
+        return {key: int(min(count, burst)) for key, count in wanted.items()}
+
+    def _note(self, wanted: Mapping[Any, int], claimed: KeysClaimed, started: float) -> ClaimResult:
+        """End the turns of the keys that a statement has asked for, and note when each may have a row again."""
+        turns = self._turns
+        turns.turns_ended(wanted)
+        turns.served({row.id: row.key for row in claimed.rows})
+        for key in claimed.busy:
+            turns.expect(key, time.monotonic() + _AFTER_BUSY_KEY)
+
+        step = 0.0 if self._limit is None else self._limit.pace.step
+        for key, count in Counter(row.key for row in claimed.rows).items():
+            if step:
+                turns.expect(key, started + count * step)
+            elif count >= wanted.get(key, 0):
+                self._keys_have_more = True
+        return leased(claimed.rows, 0)
+
+    async def _lease_heads(self, session: Session, heads: Mapping[Any, Any]) -> None:
+        search = self.search
+        wanted = self._divide(search.rest.limit, heads)
+
+        async def lease(some: Mapping[Any, int]) -> ClaimResult:
+            started = time.monotonic()
+            return self._note(some, await self.store.claim_keys(session, some, search.rest), started)
+
+        async def lease_one(candidate: Candidate) -> ClaimResult:
+            return await lease({candidate.key: 1})
+
+        if not await search.together(session, partial(lease, wanted)):
+            self._turns.turns_ended(wanted)
+            await search.singly(session, partial(self._first_rows, session, [*wanted]), lease_one)
+
+    async def _first_rows(
+        self, session: Session, keys: Sequence[Any], request: ClaimRequest, tried: Sequence[Candidate]
+    ) -> Candidates:
+        """Return the row that a claim would take next for each key, so that a failure is blamed on the right row.
+
+        After the first call, that concerns only the keys whose latest row has failed.
+        """
+        failed = self.search.result.failed
+        latest = {each.key: each.id for each in tried}
+        found: list[Candidate] = []
+        for key in keys:
+            if key not in latest or latest[key] in failed:
+                parameters = {"key": key, "limit": len(request.excluded()) + 1}
+                rows = (await session.execute(self._keys.first_ready, parameters)).rows
+                found += [Candidate(row_id, key) for (row_id,) in rows if not request.excludes(row_id)][:1]
+        return found, True

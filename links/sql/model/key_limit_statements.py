@@ -1,0 +1,129 @@
+"""The SQL with which a fair queue follows a limit for each key. `settlement.key_limits` has the decisions.
+
+A key's slots are the leases in the queue table. Its *next time* is a row in another table, in Unix seconds by the
+database's clock. A key without such a row may start at once, so rows whose times have long passed are deleted.
+
+A claim locks a key before it counts, and holds the lock until it has committed its leases and the new next time.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, ClassVar, Final
+
+from links.sql.model.ddl import LIMIT_KEY, LIMIT_NEXT_AT, LIMIT_QUEUE, Ddl
+from links.sql.model.key_statements import KeyStatements
+from links.sql.model.session import Query, Result, Session
+from links.sql.model.statements import KeyLimit, Statements
+from links.sql.table import split_name
+from settlement.key_limits import Allowance, KeyUse, allowance, pace_of
+
+# ruff: noqa: S608 -- identifiers are quoted, values are bound
+
+_KEPT: Final = 10.0
+"""For how many seconds a next time is kept after it has passed, so that a busy key's row is not deleted each time."""
+_DELETED_AT_ONCE: Final = 500
+_LONGEST_SLOW_DOWN: Final = 1e11
+"""The most seconds that are stored for a slow-down, so that the sum of times stays precise: about 3,000 years."""
+
+
+class KeyLimitStatements:
+    """The statements that read and write what the keys of one queue are using of their limit.
+
+    Attributes:
+        limit: The limit.
+        pace: What its rate means for claims.
+        table: The quoted name of the table of next times.
+        queue: The SQL literal that identifies this queue's rows in that table.
+        is_waiting: A condition for this queue's rows in that table whose next times have not come.
+    """
+
+    greatest: ClassVar[str] = "GREATEST"
+    """The name of the function that returns the largest of its arguments."""
+    on_conflict: ClassVar[str] = f"ON CONFLICT ({LIMIT_QUEUE}, {LIMIT_KEY}) DO UPDATE SET"
+
+    def __init__(self, queue: Statements[Any], key_limit: KeyLimit, ddl: Ddl) -> None:
+        keys: KeyStatements = queue.keys
+        now = ddl.unix_time
+        self.limit = key_limit.limit
+        self.pace = pace_of(key_limit.limit)
+        self.table = table = ddl.qualified(split_name(key_limit.table)).replace("%", "%%")
+        self.queue = queue.literal(queue.table.name)
+        of_queue = f"{LIMIT_QUEUE} = {self.queue}"
+        self.is_waiting = f"{of_queue} AND {LIMIT_NEXT_AT} > {now}"
+
+        # A fair table's key column has the same name as that of the next times. Only `ids` may be a list on SQLite.
+        among = keys.key.among("ids")
+        counts = f"COUNT(*), COUNT(CASE WHEN {queue.unexpired} THEN 1 END)"
+        self._leases = f"SELECT {keys.key.ref}, {counts} {keys.leased_rows('j', among)} GROUP BY {keys.key.ref}"
+        self._waits = f"SELECT {LIMIT_KEY}, {LIMIT_NEXT_AT} - {now} FROM {table} WHERE {self.is_waiting} AND {among}"
+
+        earliest = f"{now} + %(earliest)s"
+        insert = f"INSERT INTO {table} ({LIMIT_QUEUE}, {LIMIT_KEY}, {LIMIT_NEXT_AT})"
+        self._move = (
+            f"{insert} VALUES ({self.queue}, {keys.key.bound('key')}, {earliest}) {self.on_conflict} "
+            f"{LIMIT_NEXT_AT} = {self.greatest}({table}.{LIMIT_NEXT_AT} + %(steps)s, {earliest})"
+        )
+        passed = f"FROM {table} WHERE {of_queue} AND {LIMIT_NEXT_AT} < {now} - {_KEPT}"
+        self._passed = f"SELECT {LIMIT_KEY} {passed} LIMIT {_DELETED_AT_ONCE}"
+        self._delete = f"DELETE {passed} AND {among}"
+
+    # --- reading
+
+    def use_of(self, keys: Sequence[Any]) -> list[Query]:
+        """Return the queries for what these keys are using. Pass their results to `uses` or `allowance`."""
+        return [(sql, {"ids": [*keys]}) for sql in (self._waits, self._leases)]
+
+    @staticmethod
+    def uses(results: Sequence[Result]) -> dict[Any, KeyUse]:
+        """Return what each key is using, given the results of `use_of`. Keys that use nothing are left out."""
+        waits, leases = results
+        uses = {key: KeyUse(count, unexpired) for key, count, unexpired in leases.rows}
+        for key, wait in waits.rows:
+            uses[key] = uses.get(key, KeyUse())._replace(wait=float(wait))
+        return uses
+
+    def allowance(self, results: Sequence[Result], wanted: int) -> Allowance:
+        """Return what a claim may take of one key, given the results of `use_of` for that key alone.
+
+        The keys in the results are ignored, because a collation can make different texts equal.
+        """
+        uses = self.uses(results).values()
+        use = KeyUse(
+            leases=sum(each.leases for each in uses),
+            unexpired=sum(each.unexpired for each in uses),
+            wait=max((each.wait for each in uses), default=0.0),
+        )
+        return allowance(self.limit, use, wanted)
+
+    # --- writing
+
+    def turns_taken(self, keys: Iterable[Any]) -> list[Query]:
+        """Return the statements that move next times as `Pace.next_time` does, given the key of each claimed row."""
+        if not self.pace.step:
+            return []
+        statements: list[Query] = []
+        for key, started in Counter(keys).items():
+            steps = started * self.pace.step
+            statements.append((self._move, {"key": key, "steps": steps, "earliest": steps - self.pace.catch_up}))
+        return statements
+
+    def slow_downs(self, seconds: Mapping[str, float]) -> list[Query]:
+        """Return the statements that make each key wait for at least its number of seconds."""
+        return [
+            (self._move, {"key": key, "steps": 0.0, "earliest": min(seconds[key], _LONGEST_SLOW_DOWN)})
+            for key in sorted(seconds)
+        ]
+
+    async def delete_passed(self, session: Session) -> bool:
+        """Delete some of the next times that have long passed, and return whether more may be left."""
+        keys = [key for (key,) in (await session.execute(self._passed, {})).rows]
+        if keys:
+            async with session.atomic():
+                await session.execute(self._delete, {"ids": keys})
+        return len(keys) == _DELETED_AT_ONCE
+
+    def built_in(self) -> dict[str, str]:
+        """Return the statements by name, for validation."""
+        return {"leases_of_keys": self._leases, "waits": self._waits, "next_time": self._move, "forget": self._delete}
