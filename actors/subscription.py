@@ -15,11 +15,13 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar, overload
 import attrs
 
 from links.abc import Publisher, SettlementMode, Source
+from links.limit_store import LimitStore
 from links.runtime import resources_of
 from settlement.breaker import Breaker
 from settlement.callables import argument_problem, signature_of, sync_call_problem
 from settlement.delivery import Delivery
 from settlement.failures import FailureRecord
+from settlement.limits import Limit
 from settlement.outcomes import Duration, Outcome, seconds
 from settlement.policy import Policy, positive
 
@@ -322,6 +324,44 @@ class OfJob:
     """
 
     __slots__ = ()
+
+
+@attrs.frozen
+class Limiting:
+    """Internal. The limits of a job's handler, and where they are kept.
+
+    Attributes:
+        limits: All that the handler is `limited_by`.
+        store: Keeps those without keys. It is None if the job has none to enforce.
+        key_store: The store on the job's own broker, if the job has a limit for each key. It is only created through
+            this, because the job's link uses it.
+        waits: Whether rates and slow-downs apply. Under `App.testing` they do not.
+    """
+
+    limits: tuple[Limit, ...] = ()
+    store: LimitStore | None = None
+    key_store: LimitStore | None = None
+    waits: bool = True
+
+    @property
+    def enforced(self) -> list[Limit]:
+        """The limits as they apply. Where nothing `waits`, they have no rate, and some are therefore left out."""
+        if self.waits:
+            return [*self.limits]
+        return [attrs.evolve(limit, rate=None) for limit in self.limits if limit.concurrency is not None]
+
+    @property
+    def shared(self) -> list[Limit]:
+        """Those of the `enforced` limits that have no keys, in the order of their names."""
+        return sorted((limit for limit in self.enforced if not limit.per_key), key=lambda limit: limit.name)
+
+
+NO_LIMITS: Final = Limiting()
+
+
+def limiting_of(subscription: AnySubscription) -> Limiting:
+    """Internal. Return the limits of a subscription. Only that of a job can have any."""
+    return getattr(subscription, "limiting", NO_LIMITS)
 
 
 def in_flight_limit(subscription: AnySubscription) -> int:

@@ -15,6 +15,7 @@ from links.either_loop import SHARED_RUN as SHARED_RUN  # noqa: PLC0414 -- for t
 from links.either_loop import call_under_trio as call_under_trio  # noqa: PLC0414 -- for the runtime
 from links.either_loop import current_loop as current_loop  # noqa: PLC0414 -- for the runtime
 from links.either_loop import on_either_loop as on_either_loop  # noqa: PLC0414 -- for the runtime
+from links.limit_store import LimitStore, LimitTables
 from links.replacing import Replacement as Replacement  # noqa: PLC0414 -- for the runtime
 from links.replacing import check_not_in_memory as check_not_in_memory  # noqa: PLC0414 -- for the transports
 from links.replacing import check_not_replaced as check_not_replaced  # noqa: PLC0414 -- for the transports
@@ -202,6 +203,17 @@ def with_key_limit(source: Source[Any], job: str, limit: Limit, tables: str) -> 
     `tables` is the name that the app's tables of limits are named after.
     """
     return source._with_key_limit(job, limit, tables)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def limit_store_of(broker: Broker, name: str) -> LimitStore | None:
+    """Return the store of limits that has this name on a broker, or None if its transport cannot store limits."""
+    hook = getattr(broker, "_limit_store", None)
+    return None if hook is None else cast("LimitStore", hook(name))
+
+
+def store_behind(tables: LimitTables) -> LimitStore:
+    """Return the store of the tables that `SqlBroker.limits` has returned."""
+    return tables._store  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def trio_function(handler: F) -> F:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from actors.schedule import Schedule
-from actors.subscription import AnySubscription
+from actors.subscription import AnySubscription, limiting_of
 from actors.supervision.pause_follower import PauseTable
 from links.abc import Creation, Publisher, log
 from links.errors import LinkBroken
@@ -32,6 +32,10 @@ def creations_of(
         others += [(subscription.name, resource) for resource in resources_of(subscription.handler)]
     others += [(each.name, each.target) for each in schedules if isinstance(each.target, Publisher)]
     needed += [(name, queue.broker.creations(queue, None)) for name, queue in others]
+    for subscription in subscriptions:
+        limiting = limiting_of(subscription)
+        stores = [store for store in (limiting.store, limiting.key_store) if store is not None]
+        needed += [(subscription.name, store.broker.creations(store, None)) for store in stores]
     if pauses is not None:
         needed.append((pauses.name, pauses.broker.creations(pauses, None)))
 

@@ -48,7 +48,8 @@ from actors.supervision.stored_delay_relay import relay_subscriptions
 from links.abc import Broker, Publisher
 from links.errors import NotConnected
 from links.job import Job
-from links.runtime import call_under_trio, current_loop, resources_of
+from links.limit_store import LimitTables
+from links.runtime import call_under_trio, current_loop, resources_of, store_behind
 from settlement.callables import sync_call_problem
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage
 from settlement.failures import FailureRecord
@@ -85,6 +86,9 @@ class App(Generic[S]):
         on_dead_letter: The default for this option of `handle`.
         pauses: The result of `pauses()` of any `SqlBroker`. Workers then obey `trio-settlement pause` and `resume`.
             They do not start until they have read that table.
+        limits: The result of `limits()` of any `SqlBroker`, in whose database workers share the limits that handlers
+            are `limited_by`. An app on a database or in memory keeps them there by default. An app on another broker
+            needs this for a `Limit` without keys. The tables are created and checked only if a handler has a limit.
         **options: Those of `Runtime`: `grace`, `close_timeout`, `observers`, `instruments`, `max_restarts` and
             `outage_timeout`.
 
@@ -106,6 +110,7 @@ class App(Generic[S]):
         loop: Loop = "trio",
         on_dead_letter: Callable[[Delivery[Any], FailureRecord], object] | None = None,
         pauses: PauseTable | None = None,
+        limits: LimitTables | None = None,
         **options: Unpack[RuntimeOptions],
     ) -> None: ...
     @overload
@@ -117,6 +122,7 @@ class App(Generic[S]):
         loop: Loop = "trio",
         on_dead_letter: OnDeadLetter[Any, V] | None = None,
         pauses: PauseTable | None = None,
+        limits: LimitTables | None = None,
         **options: Unpack[RuntimeOptions],
     ) -> None: ...
     def __init__(
@@ -127,6 +133,7 @@ class App(Generic[S]):
         loop: Loop = "trio",
         on_dead_letter: Callable[..., object] | None = None,
         pauses: PauseTable | None = None,
+        limits: LimitTables | None = None,
         **options: Unpack[RuntimeOptions],
     ) -> None:
         _check_broker(broker)
@@ -135,6 +142,8 @@ class App(Generic[S]):
         _check_lifespan(lifespan)
         if pauses is not None and not isinstance(pauses, PauseTable):
             raise TypeError(f"pauses must be the result of a SqlBroker's pauses(), not a {type(pauses).__name__}")
+        if limits is not None and not isinstance(limits, LimitTables):
+            raise TypeError(f"limits must be the result of a SqlBroker's limits(), not a {type(limits).__name__}")
         if unknown := sorted(options.keys() - RuntimeOptions.__annotations__.keys()):
             raise TypeError(f"App() has no option {', '.join(unknown)}; pass those of a job to handle()")
 
@@ -143,6 +152,7 @@ class App(Generic[S]):
         self._on_dead_letter = on_dead_letter
         self._loop: Loop = loop
         self._pauses = pauses
+        self._limit_store = None if limits is None else store_behind(limits)
         self._options: dict[str, Any] = {**options}
         # Every run reads these options, so an iterator would be used up by the first.
         for name in ("observers", "instruments"):
@@ -220,7 +230,7 @@ class App(Generic[S]):
             if job.name in self._handlers:
                 first = getattr(self._handlers[job.name].function, "__qualname__", "another function")
                 raise ValueError(f"job {job.name!r} is already handled by {first}; declare a job for each handler")
-            declared = DeclaredHandler(job, function, on_dead_letter, options, limits)
+            declared = DeclaredHandler(job, function, on_dead_letter, options, limits, self._limit_store)
             check_together({name: each.limits for name, each in {**self._handlers, job.name: declared}.items()})
             check_annotation(job, function, batches="size" in options)
             self._built(declared, Placement(self.broker))  # to raise its errors now
@@ -660,6 +670,8 @@ class App(Generic[S]):
         real = [self.broker]
         if self._pauses is not None:
             real.append(self._pauses.broker)
+        if self._limit_store is not None:
+            real.append(self._limit_store.broker)
         in_memory = isinstance(broker, MemoryBroker)
         if not in_memory:  # In memory, an inbox has nowhere to move to, so the test may have given it a database.
             real += [inbox.broker for each in self._handlers.values() for inbox in resources_of(each.function)]

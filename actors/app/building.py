@@ -11,12 +11,14 @@ import attrs
 
 from actors.app.calling import Loop, scheduled_on_asyncio
 from actors.app.handlers import adapted
+from actors.app.limiting import placed_limits
 from actors.app.placement import Placement, check_options
 from actors.app.signatures import HandlerOptions
 from actors.schedule import Schedule
-from actors.subscription import AnySubscription, BatchSubscription, OfJob, Subscription
+from actors.subscription import NO_LIMITS, AnySubscription, BatchSubscription, Limiting, OfJob, Subscription
 from links.abc import Broker, SchedulingPublisher
 from links.job import Job
+from links.limit_store import LimitStore
 from links.runtime import DEFAULT_LIMITS, check_within, resources_of, with_key_limit, with_resources
 from settlement.backoff import Backoff
 from settlement.limits import Limit
@@ -38,12 +40,18 @@ _DECIDED_BY_THE_JOB: Final = {
 """The arguments of a `Subscription` that `App.handle` does not take, each with what to do instead."""
 
 
+@attrs.frozen(init=False, eq=False)
 class _JobSubscription(Subscription[Any], OfJob):
     """The subscription of a job whose handler takes one delivery at a time."""
 
+    limiting: Limiting = attrs.field(default=NO_LIMITS, init=False, repr=False)
 
+
+@attrs.frozen(init=False, eq=False)
 class _JobBatchSubscription(BatchSubscription[Any], OfJob):
     """The subscription of a job whose handler takes batches."""
+
+    limiting: Limiting = attrs.field(default=NO_LIMITS, init=False, repr=False)
 
 
 @attrs.frozen
@@ -56,6 +64,7 @@ class DeclaredHandler:
         on_dead_letter: The function to call before a delivery is dead-lettered, or None.
         options: The options of the subscription and of its policy, and the lease.
         limits: What it is `limited_by`.
+        store: The store of the app's `limits=`, or None if it has none.
     """
 
     job: Job[Any]
@@ -63,6 +72,7 @@ class DeclaredHandler:
     on_dead_letter: Callable[..., Any] | None
     options: Mapping[str, Any]
     limits: tuple[Limit, ...] = ()
+    store: LimitStore | None = None
 
     def build(self, placement: Placement, loop: Loop, value: Callable[[], object] | None) -> AnySubscription:
         """Make the subscription. `value` returns the lifespan's value. Raises `ValueError` and `TypeError`."""
@@ -90,9 +100,11 @@ class DeclaredHandler:
         policy = _placed_policy(Policy(**{**safe, **chosen}), job.name, placement)
 
         source = queue.source
-        for limit in self.limits:
+        tables = DEFAULT_LIMITS if self.store is None else self.store.name
+        limiting = placed_limits(job.name, self.limits, self.store, source.broker, placement)
+        for limit in limiting.enforced:
             if limit.per_key:
-                source = with_key_limit(source, job.name, limit, DEFAULT_LIMITS)
+                source = with_key_limit(source, job.name, limit, tables)
 
         if self.on_dead_letter is not None:
             options["on_dead_letter"] = adapted(self.on_dead_letter, loop, value, is_handler=False)
@@ -101,6 +113,7 @@ class DeclaredHandler:
         handler = with_resources(adapted(self.function, loop, value, is_handler=True), resources)
         kind: Any = _JobBatchSubscription if "size" in options else _JobSubscription
         built: AnySubscription = kind(source, handler, name=job.name, decode=job.decode, policy=policy, **options)
+        object.__setattr__(built, "limiting", limiting)
         if built.within is not None:
             check_within(queue.source, built.within)
         return built

@@ -10,10 +10,11 @@ import attrs
 from actors.app.building import subscription_without_handler
 from actors.app.placement import Placement
 from actors.schedule import Schedule
-from actors.subscription import AnySubscription
+from actors.subscription import AnySubscription, limiting_of
 from actors.supervision.pause_follower import PauseTable
 from links.abc import Publisher, Source, log
 from links.job import Job
+from links.limit_store import LimitStore
 
 
 @attrs.frozen
@@ -44,6 +45,11 @@ class Inventory:
     schedules: Sequence[Schedule]
     unhandled: Mapping[str, UnhandledJob] = attrs.field(factory=dict[str, UnhandledJob])
     pauses: PauseTable | None = None
+
+    @property
+    def limits(self) -> LimitStore | None:
+        """The store of its limits without keys, or None if no handler has one."""
+        return next(filter(None, (limiting_of(each).store for each in self.consumed)), None)
 
     @property
     def subscriptions(self) -> list[AnySubscription]:

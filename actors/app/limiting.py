@@ -1,10 +1,17 @@
-"""Checks the limits that an application's handlers declare with `limited_by`. This does no I/O."""
+"""Checks the limits that handlers declare with `limited_by`, and finds where they are kept. This does no I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, cast
 
+import attrs
+
+from actors.app.placement import Placement
+from actors.subscription import Limiting
+from links.abc import Broker
+from links.limit_store import LimitStore
+from links.runtime import DEFAULT_LIMITS, limit_store_of
 from settlement.limits import Limit
 
 
@@ -43,3 +50,23 @@ def check_together(limits_by_job: Mapping[str, Sequence[Limit]]) -> None:
                     f"jobs {first_job!r} and {job!r} cannot share limit {limit.name!r}, because per_key=True counts "
                     "the messages of one job; give each job a Limit with a name of its own"
                 )
+
+
+def placed_limits(
+    job: str, limits: tuple[Limit, ...], store: LimitStore | None, broker: Broker, placement: Placement
+) -> Limiting:
+    """Return where the limits of a job on `broker` are kept, given the app's `limits=`. Raises `ValueError`."""
+    limiting = Limiting(limits, waits=not placement.in_harness)
+    if any(limit.per_key for limit in limiting.enforced):
+        key_store = limit_store_of(broker, DEFAULT_LIMITS if store is None else store.name)
+        limiting = attrs.evolve(limiting, key_store=key_store)
+    if not limiting.shared:
+        return limiting
+    store = placement.limits(store)
+    if store is None:
+        raise ValueError(
+            f"job {job!r} cannot have limit {limiting.shared[0].name!r}, because workers share their limits through a "
+            f"database, and the app is on {type(placement.broker).__name__}; declare it as App(broker, "
+            "limits=database.limits()), where database is any SqlBroker, and run `trio-settlement create`"
+        )
+    return attrs.evolve(limiting, store=store)

@@ -11,7 +11,8 @@ import attrs
 from actors.supervision.pause_follower import PauseTable
 from links.abc import Broker, JobQueue, Source
 from links.job import Job
-from links.runtime import OPEN_BROKER, Replacement, adopt, queues_for_test
+from links.limit_store import LimitStore, LocalLimitStore
+from links.runtime import DEFAULT_LIMITS, OPEN_BROKER, Replacement, adopt, limit_store_of, queues_for_test
 
 Q = TypeVar("Q")
 
@@ -87,6 +88,10 @@ class Placement:
         """Return the table of pauses to create and to follow, given the app's own."""
         return table
 
+    def limits(self, store: LimitStore | None) -> LimitStore | None:
+        """Return the store for limits without keys, given that of the app's `limits=`. Return None if there is none."""
+        return store or limit_store_of(self.broker, DEFAULT_LIMITS)
+
     @contextmanager
     def enforced(self) -> Generator[None, None, None]:
         """Keep the application's code from reaching any replaced broker during a block."""
@@ -100,6 +105,7 @@ class PlacementForTest(Placement):
         super().__init__(broker)
         self._replacement = Replacement([*real], broker, [*jobs_in_memory], self._note_refusal)
         self._unreported: RuntimeError | None = None
+        self._own_limits = LocalLimitStore(broker, DEFAULT_LIMITS)
 
     def replaces(self, broker: Broker) -> bool:
         """Return whether the test has replaced this broker."""
@@ -112,6 +118,14 @@ class PlacementForTest(Placement):
         if self.replaces(table.broker):
             return cast("PauseTable | None", adopt(self.broker, table))
         return None
+
+    def limits(self, store: LimitStore | None) -> LimitStore:
+        """Return the store on the test's broker. If the limits cannot move there, the test keeps them to itself."""
+        if store is None:
+            return limit_store_of(self.broker, DEFAULT_LIMITS) or self._own_limits
+        if store.broker is self.broker or self.replaces(store.broker):
+            return limit_store_of(self.broker, store.name) or self._own_limits
+        return self._own_limits
 
     @contextmanager
     def enforced(self) -> Generator[None, None, None]:
@@ -160,7 +174,8 @@ class PlacementInHarness(PlacementForTest):
 
     def _choose_queue(self, job: Job[Any], lease: float | None) -> JobQueue:
         if self.in_memory:
-            return self.broker.job_queue(job.name, None)
+            options = {"fair": True} if job.options.get("fair") else {}
+            return self.broker.job_queue(job.name, None, **options)
         if job.name not in self._known:
             self._replacement.refuse(
                 f"the app does not know job {job.name!r}, so this test has neither created nor checked its table, and "
@@ -180,6 +195,10 @@ class PlacementInHarness(PlacementForTest):
 
     def pauses(self, table: PauseTable | None) -> None:
         """Return None, because a pause would keep the test from finishing."""
+
+    def limits(self, store: LimitStore | None) -> LimitStore:  # noqa: ARG002 -- no test uses it
+        """Return a store of the test's own, so that it never waits for what another test has left."""
+        return self._own_limits
 
 
 def check_options(job: Job[Any], broker: Broker, options: Iterable[str]) -> None:

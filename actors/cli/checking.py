@@ -63,6 +63,8 @@ def _extra_checks(inventory: Inventory) -> list[ExtraCheck]:
     ]
     if inventory.pauses is not None:
         checks.append(ExtraCheck(inventory.pauses.name, inventory.pauses.broker, inventory.pauses.paused))
+    if inventory.limits is not None:
+        checks.append(ExtraCheck(inventory.limits.name, inventory.limits.broker, inventory.limits.check))
     return checks
 
 

@@ -11,6 +11,7 @@ import trio
 
 from links.abc import ConnectionState, JobQueue, Publisher, QueueAdmin, SettlementMode, Source
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
+from links.limit_store import LimitStore, LocalLimitStore
 from links.memory.admin import MemoryAdmin
 from links.memory.publisher import MemoryPublisher
 from links.memory.source import MemoryQueue
@@ -68,6 +69,7 @@ class MemoryBroker(StoringBroker):
         super().__init__(name, retry_header=retry_header, rng=rng or Random(0), log=log)  # noqa: S311 -- not a secret
         self._refusing = False
         self._broken_connects = 0
+        self._limit_stores: dict[str, LimitStore] = {}
 
     def __repr__(self) -> str:
         return f"<MemoryBroker {self.name}: {self.state.value}, {len(self._stores)} queues>"
@@ -344,6 +346,9 @@ class MemoryBroker(StoringBroker):
 
     def _queues_for_test(self) -> TestedStores:
         return TestedStores(self)
+
+    def _limit_store(self, name: str) -> LimitStore:
+        return self._limit_stores.setdefault(name, LocalLimitStore(self, name))
 
     # --- internals
 

@@ -22,6 +22,7 @@ from links.sql.broker import SqlBroker
 from links.sql.inbox.inbox import Inbox
 from links.sql.inbox_table import InboxTable
 from links.sql.inserting import cancel, insert, insert_many, insert_statement, replace
+from links.sql.limits import Limits
 from links.sql.outbox.outbox import OUTBOX_ID, Outbox, OutboxPublisher
 from links.sql.pauses import Pauses
 from links.sql.publisher import SqlPublisher, forward
@@ -38,6 +39,7 @@ __all__ = [
     "Inbox",
     "InboxTable",
     "Lease",
+    "Limits",
     "Outbox",
     "OutboxPublisher",
     "OutboxTable",

@@ -14,9 +14,10 @@ import trio
 from links.abc import Broker, Creation, JobQueue, Publisher, QueueAdmin, Source, require_trio
 from links.errors import LinkRefused
 from links.job import Job
-from links.runtime import check_not_replaced, keep_open, on_either_loop, redirected
-from links.sql.admin.create import create_pauses, create_tables
-from links.sql.admin.creations import already_created, creations, pauses_creation
+from links.limit_store import LimitStore
+from links.runtime import DEFAULT_LIMITS, check_not_replaced, keep_open, on_either_loop, redirected
+from links.sql.admin.create import create_tables
+from links.sql.admin.creations import already_created, creations, own_table_creation
 from links.sql.admin.purge import InboxPurge, Purge
 from links.sql.admin.queue_admin import TableAdmin
 from links.sql.admin.tested import TestedTables
@@ -29,6 +30,7 @@ from links.sql.django_database import DjangoDatabase
 from links.sql.django_tests import is_configured, remember_names
 from links.sql.inbox_table import InboxTable
 from links.sql.jobs import choose_table, dead_letter_group
+from links.sql.limits import Limits, SqlLimitStore
 from links.sql.pauses import Pauses
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue, options_of, with_lease
@@ -77,9 +79,9 @@ def _check_password(password: object) -> None:
 class SqlBroker(Broker):
     """A broker for the queue tables in one database. Creating it opens no connection.
 
-    Applications use `queue`, `publisher`, `create`, `transaction`, `pauses`, `purge`, `wake` and `table`. An `App`,
-    `open_runtime` or `connected` opens the broker and reconnects it, whereas `connect` does not reconnect. Members such
-    as `run`, `up` and `opened` are for the runtime.
+    Applications use `queue`, `publisher`, `create`, `transaction`, `pauses`, `limits`, `purge`, `wake` and `table`. An
+    `App`, `open_runtime` or `connected` opens the broker and reconnects it, whereas `connect` does not reconnect.
+    Members such as `run`, `up` and `opened` are for the runtime.
 
     The URL selects the database:
 
@@ -216,14 +218,14 @@ class SqlBroker(Broker):
         return f"<SqlBroker {self.name}>"
 
     @on_either_loop(_reached_by)
-    async def create(self, table: Table[Any] | Job[Any] | OutboxTable | InboxTable | Pauses) -> None:
+    async def create(self, table: Table[Any] | Job[Any] | OutboxTable | InboxTable | Pauses | Limits) -> None:
         """Create the missing tables of `Table.ddl`, `Outbox.ddl` or `InboxTable.ddl`, and a missing SQLite file.
 
         Several processes can call this at once. An existing table is not changed. The call uses a connection of its
         own, so the broker need not be open.
 
         Args:
-            table: A `Job`, the result of `pauses`, or the definition of a queue, outbox or inbox table.
+            table: A `Job`, the result of `pauses` or `limits`, or the definition of a queue, outbox or inbox table.
 
         Raises:
             TypeError: `table` is none of these.
@@ -236,13 +238,14 @@ class SqlBroker(Broker):
             Each table is either created with its indexes, or not at all.
         """
         require_trio("broker.create()")
-        if not isinstance(table, OutboxTable | InboxTable | Pauses):
+        if not isinstance(table, OutboxTable | InboxTable | Pauses | Limits):
             table, _ = table_and_group(table)
         broker = _reached_by(self)
         check_not_replaced(broker)
         dialect = broker.database.known_dialect(to_connect=True)
-        if isinstance(table, Pauses):
-            await create_pauses(dialect, table.name)
+        if isinstance(table, Pauses | Limits):
+            for creation in broker.creations(table, None):
+                await creation.run()
         else:
             await create_tables(dialect, table)
 
@@ -260,6 +263,23 @@ class SqlBroker(Broker):
             ValueError: The name is empty or malformed.
         """
         return Pauses(self._database, name, lambda: _reached_by(self).database)
+
+    def limits(self, name: str = DEFAULT_LIMITS) -> Limits:
+        """Return the tables in which workers keep their limits, for `App(…, limits=…)` or a migration. Does no I/O.
+
+        An app on this broker uses the default tables without being given them.
+
+        Args:
+            name: The first table's name, as `"table"` or `"schema.table"`. The second is `<name>_keys`. Apps that share
+                the tables also share each limit without keys that has the same name.
+
+        Returns:
+            An object with the methods `ddl` and `to_sqlalchemy`.
+
+        Raises:
+            ValueError: The name is empty, malformed or too long.
+        """
+        return Limits(self._database, name, lambda: _reached_by(self).database)
 
     def transaction(self, *, isolation: str | None = None) -> AbstractAsyncContextManager[SqlConnection]:
         """Run an `async with` block in a transaction, which commits when the block ends. An exception rolls it back.
@@ -633,6 +653,9 @@ class SqlBroker(Broker):
     def _queues_for_test(self) -> TestedTables:
         return TestedTables(self.admin, self.queue)
 
+    def _limit_store(self, name: str) -> LimitStore:
+        return SqlLimitStore(self, name, lambda: _reached_by(self).database)
+
     def _adopt(self, queue: object) -> Any:
         if isinstance(queue, Pauses):
             return self.pauses(queue.name)
@@ -646,13 +669,15 @@ class SqlBroker(Broker):
         return adopted
 
     def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
-        """For the runtime: list the tables that a queue, publisher, inbox or `Pauses` needs.
+        """For the runtime: list the tables that a queue, publisher, inbox, `Pauses` or `Limits` needs.
 
         See `links.abc.Broker.creations`.
         """
-        self._database.known_dialect(to_connect=True)
+        ddl = self._database.known_dialect(to_connect=True).catalog.ddl
         if isinstance(queue, Pauses):
-            return [pauses_creation(self._database, queue.name)]
+            return [own_table_creation(self._database, ddl.pauses_layout(queue.name))]
+        if isinstance(queue, Limits | SqlLimitStore):
+            return [own_table_creation(self._database, layout) for layout in ddl.limits_layouts(queue.name)]
         known = [table for routes in self._routes.values() for table, _ in routes]
         return creations(self._database, known, queue, policy)
 

@@ -2,30 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from datetime import datetime
-from functools import cached_property, partial
-from typing import Any, Final, TypeVar
-
-import trio
+from typing import Any
 
 from links.abc import Broker
-from links.errors import LinkBroken
 from links.job import Job
-from links.runtime import call_under_trio, check_not_replaced, using
 from links.sql.admin.pause_store import PauseStore
 from links.sql.database import Database
-from links.sql.model.session import Session
-from links.sql.model.timing import TIMING
-from links.sql.sqlalchemy_tables import DIALECTS, declare
-from links.sql.table import dialect_module, script, split_name
+from links.sql.layout import Layout
+from links.sql.model.ddl import Ddl
+from links.sql.own_tables import TableAccess, ddl_of, declare_in
+from links.sql.table import split_name
 from links.sql.writing.inbox_ids import text_problem
-
-T = TypeVar("T")
-
-_CLOSE_TIMEOUT: Final = 5.0
-"""The seconds allowed for closing a broker that was opened only for one call of `Pauses`."""
 
 
 class Pauses:
@@ -44,13 +33,7 @@ class Pauses:
         split_name(name)  # to raise its errors now
         self.broker: Broker = database.broker
         self.name = name
-        self._database = database
-        self._reached = reached
-        """Returns the database that a call reaches, which is a test's if that has replaced the broker."""
-
-    @cached_property
-    def _store(self) -> PauseStore:
-        return PauseStore(self._database.known_dialect().catalog, self.name)
+        self._table = TableAccess(PauseStore, name, reached)
 
     def __repr__(self) -> str:
         return f"<Pauses in {self.name!r} on {self.broker.name}>"
@@ -68,7 +51,7 @@ class Pauses:
             The job may or may not have been paused.
         """
         name = _name_of(job)
-        return await self._call(lambda store, session: store.add(name, session), f"cannot pause {name!r}")
+        return await self._table.call(lambda store, session: store.add(name, session), f"cannot pause {name!r}")
 
     async def resume(self, job: Job[Any] | str) -> bool:
         """Undo `pause`. A worker that has called `Runtime.pause` itself stays paused.
@@ -83,7 +66,7 @@ class Pauses:
             The job may or may not have been resumed.
         """
         name = _name_of(job)
-        return await self._call(lambda store, session: store.remove(name, session), f"cannot resume {name!r}")
+        return await self._table.call(lambda store, session: store.remove(name, session), f"cannot resume {name!r}")
 
     async def paused(self) -> dict[str, datetime | None]:
         """List the paused jobs.
@@ -94,25 +77,7 @@ class Pauses:
         Cancellation:
             Has no effect.
         """
-        return await self._call(PauseStore.read, "cannot read the pauses", idempotent=True)
-
-    async def _call(
-        self, function: Callable[[PauseStore, Session], Awaitable[T]], doing: str, *, idempotent: bool = False
-    ) -> T:
-        """Run a function on the table of pauses, from either event loop. The broker is opened if necessary."""
-        database = self._reached()
-        broker = database.broker
-        check_not_replaced(broker)
-        store = self._store if database is self._database else PauseStore(database.known_dialect().catalog, self.name)
-
-        async def call() -> T:
-            # The database's own limit for a locked table must pass first, because its error says more.
-            with _within(2 * TIMING.statement, f"{doing}: {broker.name} did not respond"):
-                connecting = _within(TIMING.statement, f"{doing}: {broker.name} did not reconnect")
-                async with using(broker, _CLOSE_TIMEOUT, connecting):
-                    return await database.call(partial(function, store), doing, idempotent=idempotent, table=self.name)
-
-        return await call_under_trio(broker, call)
+        return await self._table.call(PauseStore.read, "cannot read the pauses", idempotent=True)
 
     def ddl(self, dialect: str) -> str:
         """Generate the SQL that creates the table, unless it exists.
@@ -126,7 +91,7 @@ class Pauses:
         Raises:
             ValueError: The dialect is unknown.
         """
-        return script(dialect_module(dialect, "ddl").DDL.pauses(self.name))
+        return ddl_of(self._layouts, dialect)
 
     def to_sqlalchemy(self, metadata: Any) -> Any:
         """Add the table of `ddl` to a `sqlalchemy.MetaData`, as `Table.to_sqlalchemy` does.
@@ -141,8 +106,10 @@ class Pauses:
             TypeError: `metadata` is not a `sqlalchemy.MetaData`.
             ValueError: The metadata has another definition of the table.
         """
-        layouts = {each: [dialect_module(each, "ddl").DDL.pauses_layout(self.name)] for each in DIALECTS}
-        return declare(metadata, layouts)
+        return declare_in(metadata, self._layouts)
+
+    def _layouts(self, ddl: Ddl) -> Sequence[Layout]:
+        return [ddl.pauses_layout(self.name)]
 
 
 def _name_of(job: object) -> str:
@@ -153,12 +120,3 @@ def _name_of(job: object) -> str:
     if not job or text_problem(job):
         raise ValueError("a name must be text of 1 to 255 characters, without NUL; nothing was paused or resumed")
     return job
-
-
-@contextmanager
-def _within(seconds: float, failure: str) -> Generator[None, None, None]:
-    """Limit the time of a block, and raise a `LinkBroken` that starts with `failure` if it runs out."""
-    with trio.move_on_after(seconds) as scope:
-        yield
-    if scope.cancelled_caught:
-        raise LinkBroken(f"{failure} within {seconds:g} s; check the database, and try again")

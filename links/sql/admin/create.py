@@ -13,6 +13,7 @@ import trio
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from links.sql.connections.runner import connect, while_busy
 from links.sql.dialect import Dialect
+from links.sql.layout import Layout
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Session, SessionError, StatementFailed
 from links.sql.model.timing import TIMING
@@ -55,10 +56,11 @@ async def create_tables(
     await run_alone(dialect, steps)
 
 
-async def create_pauses(dialect: Dialect, name: str) -> None:
-    """Create a table of pauses, and a missing SQLite file. Cancellation: it is created or not."""
+async def create_own_table(dialect: Dialect, layout: Layout) -> None:
+    """Create a table of pauses or limits, and a missing SQLite file. Cancellation: it is created or not."""
+    name = ".".join(layout.name)
     await trio.to_thread.run_sync(dialect.create_database)
-    await run_alone(dialect, {name: partial(_create, dialect, name, dialect.catalog.ddl.pauses(name))})
+    await run_alone(dialect, {name: partial(_create, dialect, name, dialect.catalog.ddl.statements(layout))})
 
 
 async def create_dead_letters(dialect: Dialect, table: Table[Any], name: str) -> None:

@@ -1,4 +1,4 @@
-"""Lists the tables that `trio-settlement create` makes for a queue, a publisher, an inbox or pauses."""
+"""Lists the tables that `trio-settlement create` makes for a queue, a publisher, an inbox, pauses or limits."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from typing import Any, cast
 import attrs
 
 from links.abc import Creation
-from links.sql.admin.create import create_dead_letters, create_pauses, create_tables, existing_columns, require_table
+from links.sql.admin.create import create_dead_letters, create_own_table, create_tables, existing_columns, require_table
 from links.sql.database import Database
+from links.sql.layout import Layout
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue
 from links.sql.schemas.validate import moves_dead_letters
@@ -75,10 +76,11 @@ def creations(database: Database, known: Sequence[Table[Any]], queue: Any, polic
     return [*found, _TableCreation(database.broker, "table", to, run, sql, expected={to: ()})]
 
 
-def pauses_creation(database: Database, name: str) -> Creation:
-    """Return the `Creation` of the table that lists paused jobs."""
-    run = partial(create_pauses, database.dialect, name)
-    sql = script(database.dialect.catalog.ddl.pauses(name))
+def own_table_creation(database: Database, layout: Layout) -> Creation:
+    """Return the `Creation` of a table of pauses or limits."""
+    name = ".".join(layout.name)
+    run = partial(create_own_table, database.dialect, layout)
+    sql = script(database.dialect.catalog.ddl.statements(layout))
     return _TableCreation(database.broker, "table", name, run, sql, expected={name: ()})
 
 

@@ -42,6 +42,13 @@ class MysqlDdl(Ddl):
         "uuid": "CHAR(36) CHARACTER SET ascii NOT NULL PRIMARY KEY",
     }
     exact_text = f"VARCHAR({MAX_INBOX_ID}) {_EXACT} NOT NULL"
+    limit_types: ClassVar[Mapping[str, str]] = {
+        "integer": "BIGINT NOT NULL",
+        "double": "DOUBLE NOT NULL",
+        "text": "MEDIUMTEXT NOT NULL",
+        "key": f"VARCHAR(255) {_CASE_SENSITIVE} NOT NULL",
+    }
+    unix_time = "(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) / 1e6)"
     counter = " AUTO_INCREMENT"
     time_unit = ", in UTC"
     table_options = " ENGINE=InnoDB"

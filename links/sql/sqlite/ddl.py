@@ -8,6 +8,7 @@ from typing import ClassVar, Final
 
 from links.sql.layout import IndexLayout
 from links.sql.model.ddl import Ddl, IndexSpec, Name
+from links.sql.sqlite.statements import TIMES
 
 _PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _KEYWORDS = """ABORT ACTION ADD AFTER ALL ALTER ALWAYS ANALYZE AND AS ASC ATTACH AUTOINCREMENT BEFORE BEGIN BETWEEN BY
@@ -48,6 +49,13 @@ class SqliteDdl(Ddl):
     }
     id_types: ClassVar[Mapping[str, str]] = dict.fromkeys(("text", "uuid"), "TEXT NOT NULL PRIMARY KEY")
     exact_text = "TEXT NOT NULL"
+    limit_types: ClassVar[Mapping[str, str]] = {
+        "integer": "INTEGER NOT NULL",
+        "double": "REAL NOT NULL",
+        "text": "TEXT NOT NULL",
+        "key": "TEXT NOT NULL",
+    }
+    unix_time = TIMES["REAL"].now
     keyed_options = " WITHOUT ROWID"
     time_unit = ", in Unix seconds"
 
