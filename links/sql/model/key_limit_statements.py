@@ -9,10 +9,10 @@ A claim locks a key before it counts, and holds the lock until it has committed 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, ClassVar, Final
 
-from links.sql.model.ddl import LIMIT_KEY, LIMIT_NEXT_AT, LIMIT_QUEUE, Ddl
+from links.sql.model.ddl import LIMIT_KEY, LIMIT_NEXT_AT, LIMIT_QUEUE
 from links.sql.model.key_statements import KeyStatements
 from links.sql.model.session import Query, Result, Session
 from links.sql.model.statements import KeyLimit, Statements
@@ -31,6 +31,8 @@ _LONGEST_SLOW_DOWN: Final = 1e11
 class KeyLimitStatements:
     """The statements that read and write what the keys of one queue are using of their limit.
 
+    `quote` quotes an identifier, and `now` is the dialect's `Ddl.unix_time`.
+
     Attributes:
         limit: The limit.
         pace: What its rate means for claims.
@@ -43,12 +45,11 @@ class KeyLimitStatements:
     """The name of the function that returns the largest of its arguments."""
     on_conflict: ClassVar[str] = f"ON CONFLICT ({LIMIT_QUEUE}, {LIMIT_KEY}) DO UPDATE SET"
 
-    def __init__(self, queue: Statements[Any], key_limit: KeyLimit, ddl: Ddl) -> None:
+    def __init__(self, queue: Statements[Any], key_limit: KeyLimit, quote: Callable[[str], str], now: str) -> None:
         keys: KeyStatements = queue.keys
-        now = ddl.unix_time
         self.limit = key_limit.limit
         self.pace = pace_of(key_limit.limit)
-        self.table = table = ddl.qualified(split_name(key_limit.table)).replace("%", "%%")
+        self.table = table = ".".join(map(quote, split_name(key_limit.table))).replace("%", "%%")
         self.queue = queue.literal(queue.table.name)
         of_queue = f"{LIMIT_QUEUE} = {self.queue}"
         self.is_waiting = f"{of_queue} AND {LIMIT_NEXT_AT} > {now}"

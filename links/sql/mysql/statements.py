@@ -402,7 +402,7 @@ class LeaseStatements(MysqlStatements):
             ready = all_of(has_key, self.claimable, self.not_skipped)
             self.claim_ready = f"{select} {self._first_in(by_turn, ready, self.claim_lock)}"
             if spec.key_limit is not None:
-                self.key_limit = _KeyLimitStatements(self, spec.key_limit, DDL)
+                self.key_limit = _KeyLimitStatements(self, spec.key_limit, DDL.quote, DDL.unix_time)
                 any_row = f"FROM {schema.sql} AS j{by_turn} WHERE {has_key} LIMIT 1"
                 self.guard_key = f"SELECT GET_LOCK({self._key_lock_name}, 0) {any_row}"
                 fresh = f"{ready} AND {self.lease.sql} IS NULL"

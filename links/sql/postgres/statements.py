@@ -474,7 +474,7 @@ class LeaseStatements(PostgresStatements):
             if spec.key_limit is None:
                 self.claim_keys = self._lease_rows(self._rows_of_keys())
             else:
-                self.key_limit = KeyLimitStatements(self, spec.key_limit, DDL)
+                self.key_limit = KeyLimitStatements(self, spec.key_limit, DDL.quote, DDL.unix_time)
                 self.guard_limited = self._guard_limited()
                 self.claim_keys = self._claim_limited(spec.key_limit)
 

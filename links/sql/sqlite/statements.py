@@ -23,7 +23,6 @@ from links.sql.model.key_statements import KeyStatements
 from links.sql.model.schema import Column, TableSchema, TimeCodec
 from links.sql.model.session import Parameters, StatementFailed
 from links.sql.model.statements import QueueSpec, Statements, all_of
-from links.sql.sqlite.ddl import DDL
 from links.sql.times import TimeFormat, to_micros, wall_clock
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
@@ -319,7 +318,7 @@ class LeaseStatements(SqliteStatements):
             select = f"SELECT {', '.join(self.selected())}"
             self.claim_ready = f"{select} {keys.ready_rows('j', '%(key)s')} LIMIT %(limit)s"
             if spec.key_limit is not None:
-                self.key_limit = _KeyLimitStatements(self, spec.key_limit, DDL)
+                self.key_limit = _KeyLimitStatements(self, spec.key_limit, quote, TIMES["REAL"].now)
                 fresh = keys.ready_rows("j", "%(key)s", f"{self.lease.ref} IS NULL")
                 expired = keys.leased_rows("j", f"{keys.key.equals('key')} AND {keys.expired()}")
                 self.claim_fresh = f"{select} {fresh} LIMIT %(limit)s"
