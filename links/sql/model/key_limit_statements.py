@@ -63,7 +63,7 @@ class KeyLimitStatements:
         earliest = f"{now} + %(earliest)s"
         insert = f"INSERT INTO {table} ({LIMIT_QUEUE}, {LIMIT_KEY}, {LIMIT_NEXT_AT})"
         self._move = (
-            f"{insert} VALUES ({self.queue}, {keys.key.bound('key')}, {earliest}) {self.on_conflict} "
+            f"{insert} VALUES ({self.queue}, {keys.key.bound('moved_key')}, {earliest}) {self.on_conflict} "
             f"{LIMIT_NEXT_AT} = {self.greatest}({table}.{LIMIT_NEXT_AT} + %(steps)s, {earliest})"
         )
         passed = f"FROM {table} WHERE {of_queue} AND {LIMIT_NEXT_AT} < {now} - {_KEPT}"
@@ -107,13 +107,13 @@ class KeyLimitStatements:
         statements: list[Query] = []
         for key, started in Counter(keys).items():
             steps = started * self.pace.step
-            statements.append((self._move, {"key": key, "steps": steps, "earliest": steps - self.pace.catch_up}))
+            statements.append((self._move, {"moved_key": key, "steps": steps, "earliest": steps - self.pace.catch_up}))
         return statements
 
     def slow_downs(self, seconds: Mapping[str, float]) -> list[Query]:
         """Return the statements that make each key wait for at least its number of seconds."""
         return [
-            (self._move, {"key": key, "steps": 0.0, "earliest": min(seconds[key], _LONGEST_SLOW_DOWN)})
+            (self._move, {"moved_key": key, "steps": 0.0, "earliest": min(seconds[key], _LONGEST_SLOW_DOWN)})
             for key in sorted(seconds)
         ]
 

@@ -611,9 +611,10 @@ class Statements(ABC, Generic[S]):
         return {name: sql for name, sql in statements.items() if sql}
 
     def sample_parameters(self) -> dict[str, Any]:
-        """Return parameters with which any of the statements affects no rows."""
-        nulls = dict.fromkeys(("id", "group", "to", "token", "until", "attempt", "delay", "key", "steps", "earliest"))
-        return {**nulls, "ids": [], "skip": [], "held": [], "limit": 0, "room": 0, "lease": 1}
+        """Return parameters with which any of the statements can be planned, and affects no rows of the queue."""
+        nulls = dict.fromkeys(("id", "group", "to", "token", "until", "attempt", "delay", "key"))
+        next_time = {"moved_key": "", "steps": 0.0, "earliest": 0.0}  # Their columns cannot be NULL.
+        return {**nulls, **next_time, "ids": [], "skip": [], "held": [], "limit": 0, "room": 0, "lease": 1}
 
 
 def key_columns(table: Table[Any]) -> list[str]:
