@@ -468,6 +468,27 @@ async def test_an_app_of_several_jobs_is_handed_over(backend: Backend, workers: 
         assert not backend.run(f"SELECT id FROM {table}")  # noqa: S608 -- a constant
 
 
+@pairs(variants("lease", long=("mariadb", "mysql")), RELEASES[-1:])
+def test_a_release_that_knows_no_fair_jobs_shares_a_fair_table(backend: Backend, workers: list[WorkerProcess]) -> None:
+    old, new = workers
+    run_script(backend, Table.standard("emails", fair=True).ddl(dialect_of(backend)))
+    old.open_app(url=url_of(backend))
+    old.publish_note(job="emails", text="held", key="a")
+    assert old.next() == ["emails", "held", 1]
+
+    # The old worker's lease takes the only slot of its key.
+    new.open_app(url=url_of(backend), one_email_per_key=True)
+    new.resume()
+    old.publish_note(job="emails", text="waits", key="a")
+    old.publish_note(job="emails", text="other", key="b")
+    assert new.next() == ["emails", "other", 1]
+    assert new.next(within=SEVERAL_POLLS) is None
+
+    new.stop()
+    old.resume()
+    assert old.next() == ["emails", "waits", 1]
+
+
 @pairs(variants("lease", long=("mariadb", "mysql")), ("a6c91892",))
 def test_rows_with_the_cause_of_a_retry_are_shared(backend: Backend, workers: list[WorkerProcess]) -> None:
     old, new = workers

@@ -224,7 +224,7 @@ class Worker:
 
     # --- format 4
 
-    async def open_app(self, url, *, reject=None):
+    async def open_app(self, url, *, reject=None, one_email_per_key=False):
         """Create the missing tables of an app with four jobs, and run it. Report `[job, text, attempt]` for each note.
 
         Only notes whose text is "held" wait for `resume`. One whose text is `reject` becomes a dead letter.
@@ -250,8 +250,12 @@ class Worker:
             "exports": actors.Job("exports", Note, unique_key=True, priority=True),
             "entries": actors.Job("entries", Note, ordered=True),
         }
+        options = {name: {} for name in self._jobs}
+        if one_email_per_key:
+            self._jobs["emails"] = actors.Job("emails", Note, fair=True)
+            options["emails"] = {"limited_by": actors.Limit("sender", concurrency=1, per_key=True)}
         for name, job in self._jobs.items():
-            self._app.handle(job)(partial(handle, name))
+            self._app.handle(job, **options[name])(partial(handle, name))
         polls = actors.Job("polls", datetime, unique_key=True)
         self._app.handle(polls)(note_tick)
         self._app.schedule(polls, 0.1, lambda tick: tick)
