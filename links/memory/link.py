@@ -307,8 +307,6 @@ class MemoryLink(Link[bytes]):
         held = len(unsettled) - len(self.forgotten)
         if held > store.most_unsettled:  # noqa: PLR1730 -- `max` would add a call to every receive
             store.most_unsettled = held
-        if store.turns is not None:
-            store.wake()  # A link that a limit holds back must learn when the new leases expire.
         if store.log is not None:
             store.log.extend(Delivered(source, message.id, message.attempt) for message in messages)
         return deliveries

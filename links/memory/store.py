@@ -252,6 +252,7 @@ class MemoryStore:
         if self.lapsed:
             self._requeue_lapsed(limit, link)
         if self.turns is not None:
+            self.wake()  # Requeueing an expired delivery may have freed a slot for which a fair link waits.
             return self.by_key().take_oldest(limit)
         if not returned:
             return [fresh.popleft() for _ in range(min(limit, len(fresh)))]

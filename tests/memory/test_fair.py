@@ -204,7 +204,10 @@ async def test_a_link_that_is_not_fair_takes_the_oldest_and_occupies_slots(autoj
             more = await plain.receive(2)
             assert names(more) == "a3 a4"
             assert names(await available(link)) == "b2"
-            await plain.settle(settlements_for([*first, *more]))
+            await plain.settle(settlements_for(first))
+            await plain.settle(settlements_for(more[:1]))
+            assert names(await available(link)) == ""
+            await plain.settle(settlements_for(more[1:]))
             assert names(await available(link)) == "a5"
 
 
@@ -244,6 +247,17 @@ async def test_expired_and_ready_messages_share_one_turn_of_a_rate(autojump_cloc
         await holder.receive(5)
         await trio.sleep(11)
         assert names(await available(other)) == "a1"
+
+
+async def test_claims_that_are_a_little_late_do_not_lower_the_rate(autojump_clock):
+    broker = MemoryBroker()
+    fill(broker, "a1 a2 a3")
+    async with broker.connect(), attached(fair(broker, Limit("tenant", rate=1, per_key=True))) as link:
+        await link.receive(1)
+        await trio.sleep(1.01)
+        await link.receive(1)
+        await link.receive(1)
+    assert trio.current_time() == pytest.approx(2.0)
 
 
 async def test_only_a_message_under_a_limit_has_to_start_in_time(autojump_clock):
