@@ -69,6 +69,8 @@ class FairClaim(KeyedClaim[FairTurns]):
         request = self.search.rest
         started = time.monotonic()
         turns.settling((token.id for token in tokens), started)
+        if not self.store.claims_keys_ahead:
+            return None  # The claim runs after the settlement, and begins with the keys that are in line.
         if not turns.may_skip_search(started):
             return await settle_at_once(self.store, session, actions, tokens)
 
@@ -87,6 +89,7 @@ class FairClaim(KeyedClaim[FairTurns]):
             turns.time_passed(time.monotonic())
             await self._clean_up(session, self._limit)
         await super()._built_in(session)
+        self.searched = self._has_read_keys or self._is_empty
 
         laps = turns.laps
         now = time.monotonic()

@@ -350,7 +350,7 @@ class LeaseLink(SqlLink[R]):
         successors = False
         if turns is None:
             worthwhile = self._backlog
-        elif not store.claims_keys_ahead:
+        elif not (store.claims_keys_ahead or isinstance(turns, FairTurns)):  # A fair key's next turn spares a search.
             worthwhile = False
         elif turns.has_heads:
             worthwhile = True

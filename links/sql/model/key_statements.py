@@ -226,6 +226,10 @@ class KeyStatements:
     @cached_property
     def latest_keys(self) -> str:
         """The query for the keys of the rows that have become due last. Its last column counts each key's rows."""
+        if self._queue.table.fair:  # Each of these keys has work, and which row shows that does not matter.
+            key = f"w.{self.key.sql}"
+            has_work = f"CASE WHEN {key} IS NOT NULL THEN 1 END"
+            return f"SELECT {key}, {has_work}, w.trio_settlement_rows FROM ({self._latest}) AS w"
         return self._select(self._latest, ", w.trio_settlement_rows")
 
     def built_in(self) -> dict[str, str]:

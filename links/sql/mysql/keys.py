@@ -85,9 +85,11 @@ class MysqlKeys(KeyStatements):
 
     @cached_property
     def latest_keys(self) -> str:
-        return self._latest
+        return super().latest_keys if self._queue.table.fair else self._latest
 
     async def latest(self, session: Session, *also: Query) -> tuple[Rows, bool, list[Result]]:
+        if self._queue.table.fair:
+            return await super().latest(session, *also)
         counts, saw_all, others = await super().latest(session, *also)
         return await self.look_up(session, [key for key, _ in counts if key is not None]), saw_all, others
 

@@ -17,7 +17,7 @@ from links.sql.model.timing import TIMING
 from settlement import Ack, DeadLetter, Drop, OutgoingMessage, Retry, RetryAfter
 from tests.support.keyed_jobs import NEVER, ODD_KEYS, WORK, key_of, message, publish
 from tests.support.own_tables import everywhere, on_servers
-from tests.support.sql_variants import backends, record_calls, shorten_retry_delays
+from tests.support.sql_variants import record_calls, shorten_retry_delays
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -215,7 +215,7 @@ async def test_many_keys_with_only_delayed_rows_are_not_searched_for_each_messag
     assert sum(after is None for _, _, after, *_ in pages) == 1
 
 
-@backends("postgres lease")
+@everywhere
 async def test_a_few_busy_keys_need_no_search_for_each_message(site, monkeypatch):
     monkeypatch.setattr("links.sql.leases.fair_turns._WITHOUT_SEARCH", NEVER)
     await publish(site, *(f"{key}/{n}" for n in range(30) for key in "ab"))
