@@ -38,6 +38,7 @@ from actors.state import (
     state_after,
 )
 from actors.subscription import AnySubscription, BatchSubscription, OfJob
+from actors.supervision.admission import Admission
 from actors.supervision.breaker import BreakerMember
 from actors.supervision.delay_timer import DelayTimer
 from actors.supervision.drain import Drain
@@ -102,6 +103,7 @@ class RunningSubscription:
         self._dispatch = dispatch
         self._job_exhausted = job_exhausted
         self._throttle = Throttle(subscription.rate)
+        self.admission = Admission(subscription, self.recorder, drain)
         self._cause = Cause.STARTING
         """Why the subscription is in its present state, which follows from this. Other threads may read it."""
         self._link: LinkActor | LinkState = LinkState.NONE
@@ -120,6 +122,7 @@ class RunningSubscription:
             self._timer,
             drain,
             self._throttle,
+            self.admission,
             isolation,
             blocking,
             self._stragglers,
@@ -437,6 +440,11 @@ class RunningSubscription:
     def paused(self) -> bool:
         """Whether a pause has been requested."""
         return self._throttle.paused
+
+    @property
+    def waiting_for_limit(self) -> str | None:
+        """The name of the limit without keys that holds back this job's next call, or None. Any thread may read it."""
+        return self.admission.waiting_for
 
     @property
     def ready(self) -> bool:

@@ -23,12 +23,13 @@ from actors.reporting.health import Health, Problem, RunningCall, Statistics
 from actors.reporting.waiting import wait_for, wait_until
 from actors.running_subscription import RunningSubscription
 from actors.schedule import Schedule
-from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, OfJob, Subscription
+from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, OfJob, Subscription, limiting_of
 from actors.supervision.connection import Connection
 from actors.supervision.drain import Drain
 from actors.supervision.pause_follower import PauseFollower, PauseTable
 from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_of, warn_of_doubtful_times
+from actors.supervision.share_keeper import StoreCheck, keepers_of
 from actors.supervision.startup import StartUp
 from actors.supervision.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from actors.supervision.supervisor import Supervisor
@@ -165,6 +166,9 @@ class Runtime:
             self._add(subscription)
         for relay in relay_subscriptions(subscriptions):
             self._add(relay)
+        self._share_keepers = keepers_of(
+            (running.admission, limiting_of(running.subscription).store) for running in self._subscriptions.values()
+        )
 
         self._ran = self._started = False
         self._gave_up: LinkGaveUp | None = None
@@ -341,14 +345,15 @@ class Runtime:
 
     @property
     def brokers(self) -> tuple[Broker, ...]:
-        """The brokers of sources, stored delays, inboxes, dead letters, schedules and pauses, and any opened since."""
+        """The brokers of sources, stored delays, inboxes, dead letters, schedules, pauses, limits and later calls."""
         declared = self._brokers_of_messages()
         if self._follower is not None:
             declared.append(self._follower.table.broker)
+        declared += [keeper.store.broker for keeper in self._share_keepers]
         return tuple(dict.fromkeys([*declared, *self._connections.copy()]))
 
     def _brokers_of_messages(self) -> list[Broker]:
-        """Return the brokers that the subscriptions and schedules declare, without one that only holds pauses."""
+        """Return the brokers that the subscriptions and schedules declare, without those only for pauses or limits."""
         brokers = [broker for running in self._subscriptions.values() for broker in running.brokers]
         return brokers + [each.broker for each in self._schedulers if isinstance(each, Scheduler)]
 
@@ -517,7 +522,7 @@ class Runtime:
             try:
                 for broker in dependents:
                     connect(broker)
-                await self._run_subscriptions(startup, started)
+                await self._run_with_shares(startup, started)
             finally:
                 stopped.set()
                 OPEN_BROKER.reset(token)
@@ -531,6 +536,20 @@ class Runtime:
         except trio.Cancelled:
             self._cancelled.set()
             raise
+
+    async def _run_with_shares(self, startup: StartUp, started: Callable[[], None]) -> None:
+        """Run the subscriptions beside the keepers of their limits' shares, which outlast the last handler."""
+        if not self._share_keepers:
+            await self._run_subscriptions(startup, started)
+            return
+        async with trio.open_nursery() as nursery:
+            for keeper in self._share_keepers:
+                nursery.start_soon(keeper.run, name=f"limit {keeper.limit.name}: share keeper")
+            try:
+                await self._run_subscriptions(startup, started)
+            finally:
+                for keeper in self._share_keepers:
+                    keeper.finish(self._drain.step_timeout)
 
     async def _run_subscriptions(self, startup: StartUp, started: Callable[[], None]) -> None:
         async def run(running: RunningSubscription) -> None:
@@ -550,6 +569,8 @@ class Runtime:
                     nursery.start_soon(run, running, name=f"{running.subscription.name}: link actor")
                     for resource in resources_of(running.subscription.handler):
                         startup.check(resource, watchers)
+                for keeper in self._share_keepers[:1]:  # All the limits of an app are in one store.
+                    startup.check(StoreCheck(keeper.store), watchers)
                 for schedule in self.schedules:
                     warn_of_doubtful_times(schedule)
                 for scheduler in self._schedulers:
@@ -618,7 +639,8 @@ class Runtime:
 
     def _new_connection(self, broker: Broker, dependents: list[str] | None) -> Connection:
         """Create the connection for a declared broker or, without `dependents`, for one that a handler asked for."""
-        is_for_pauses = dependents is not None and broker not in self._brokers_of_messages()
+        has_no_messages = dependents is not None and broker not in self._brokers_of_messages()
+        keepers = [keeper for keeper in self._share_keepers if keeper.store.broker is broker]
 
         consumers = [self._subscriptions[name] for name in dependents or ()]
 
@@ -631,12 +653,14 @@ class Runtime:
                 running.connection_restored()
 
         def needed() -> bool:
-            if dependents is None or is_for_pauses:  # A handler may be waiting for it.
+            if dependents is None or has_no_messages:  # A handler may be waiting for it.
+                return True
+            if any(keeper.has_work for keeper in keepers):
                 return True
             return any(running.needs_connection for running in self._subscriptions.values())
 
         def paused() -> bool:
-            if is_for_pauses:  # The jobs can go on without it, so its outage never stops the runtime.
+            if has_no_messages:  # It holds only pauses or limits, so its outage never stops the runtime.
                 return True
             users = [each for each in self._subscriptions.values() if dependents is None or broker in each.brokers]
             return bool(users) and all(each.paused for each in users)
@@ -652,7 +676,7 @@ class Runtime:
             on_connected=on_connected,
             needed=needed,
             paused=paused,
-            eager=any(running.source.lease is not None for running in consumers),
+            eager=bool(keepers) or any(running.source.lease is not None for running in consumers),
         )
 
 

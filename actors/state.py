@@ -68,6 +68,7 @@ class Cause(Enum):
     TRIPPING = "its breaker opened, and it is finishing its work"
     PAUSING = "it was paused, and is finishing its work"
     SUSPECT = "a message must be handled alone, once running handlers have finished"
+    LIMITED = "it is returning messages that have waited long for a limit"
     DRAINING = "the runtime is draining"
     ALONE = "a message is past its retry limit, probably after a crash"
     PAUSED = "it was paused"
@@ -91,6 +92,7 @@ TRANSITIONS: Final[Mapping[Cause, tuple[tuple[SubscriptionState, ...], Subscript
     Cause.TRIPPING: ((_ATTACHING, _CONSUMING, _WINDING_DOWN, _ISOLATING, _OPEN), _WINDING_DOWN),
     Cause.PAUSING: ((_ATTACHING, _CONSUMING, _WINDING_DOWN, _ISOLATING, _OPEN), _WINDING_DOWN),
     Cause.SUSPECT: ((_ATTACHING, _CONSUMING, _WINDING_DOWN, _PAUSED, _OPEN), _WINDING_DOWN),
+    Cause.LIMITED: ((_ATTACHING, _CONSUMING, _WINDING_DOWN, _PAUSED, _OPEN), _WINDING_DOWN),
     Cause.DRAINING: (_RUNNING, _WINDING_DOWN),
     Cause.ALONE: ((_ATTACHING, _WINDING_DOWN, _PAUSED, _OPEN), _ISOLATING),
     Cause.PAUSED: ((_ATTACHING, _WINDING_DOWN, _PAUSED, _OPEN), _PAUSED),
@@ -163,6 +165,7 @@ class SessionEnd(Enum):
         PROBED: It had room for one delivery, for a probe, and the breaker needs no more probes.
         SUSPECT: It released a suspect, so the next session must have room for only one delivery.
         ISOLATED: It has no more suspects to handle.
+        LIMITED: A limit has kept its deliveries waiting for long, and they have no leases.
     """
 
     DRAINED = auto()
@@ -171,6 +174,7 @@ class SessionEnd(Enum):
     PROBED = auto()
     SUSPECT = auto()
     ISOLATED = auto()
+    LIMITED = auto()
 
 
 @attrs.frozen
@@ -297,4 +301,6 @@ def _cause(facts: Facts, activity: Activity, end: SessionEnd | None) -> Cause:
         return Cause.PROBING
     if activity is not Activity.RECEIVING:
         return Cause.SUSPECT if activity is Activity.SUSPECT else Cause.ALONE
+    if end is SessionEnd.LIMITED:
+        return Cause.LIMITED
     return Cause.RECOVERING if facts.phase is Phase.RECOVERING else Cause.RECEIVING

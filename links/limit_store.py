@@ -88,8 +88,10 @@ class LocalLimitStore(LimitStore):
 
     async def renew(self, limit: Limit, request: Request) -> Renewal:
         """Apply a request to a limit. Cancellation: it is not applied."""
+        asked_at = trio.current_time()
         await trio.lowlevel.checkpoint()
         await self.broker.until_up()
+        request = request.delayed(trio.current_time() - asked_at)
         state, answer = renew(limit, self._states.get(limit.name, State()), request, self._now())
         self._states[limit.name] = state
         return Renewal(answer, trio.current_time())

@@ -53,7 +53,8 @@ class Holder:
         served_since: Since when it has had slots at its present place in the line.
         held: The slots that no other holder may have.
         wanted: The slots that it would like.
-        next_call: The messages of its next call, if it wants a turn for that, or else 0.
+        messages: For how many messages it would like turns.
+        next_call: How many of those its next call has.
         waits: Whether it has a message that the limit holds back.
     """
 
@@ -64,6 +65,7 @@ class Holder:
     served_since: float
     held: int = 0
     wanted: int = 0
+    messages: int = 0
     next_call: int = 0
     waits: bool = False
 
@@ -134,6 +136,10 @@ class Request(NamedTuple):
     slow_down: float = 0.0
     lead: float = 0.0
     after_outage: bool = False
+
+    def delayed(self, seconds: float) -> Request:
+        """Return this request as it applies after it has taken `seconds` to reach the store."""
+        return self._replace(slow_down=self.slow_down - seconds, after_outage=self.after_outage or seconds > SILENT)
 
 
 class Grant(NamedTuple):
@@ -209,7 +215,7 @@ def renew(limit: Limit, stored: State, request: Request, now: float) -> tuple[St
                 run = _give_turns(limit.rate, state, live, name, request=request, now=now)
                 grants[name] = Grant(slots[name], *run)
 
-    is_contested = any(holder.wanted > holder.held for holder in state.holders.values())
+    is_contested = limit.concurrency is not None and any(each.wanted > each.held for each in state.holders.values())
     return state, Answer(grants, max(state.slow_until - now, 0.0), is_contested)
 
 
@@ -241,6 +247,7 @@ def _note_wish(state: State, name: str, wish: Wish, now: float) -> None:
     holder.expires = now + EXPIRY
     holder.held = wish.in_use
     holder.wanted = wish.slots
+    holder.messages = wish.messages
     holder.next_call = min(wish.messages, wish.size)
     holder.waits = wish.waits
 
@@ -250,7 +257,7 @@ def _give_slots(limit: Limit, state: State, live: Mapping[str, Holder], request:
     asking = [name for name in request.wishes if name in live]
     capacity = limit.concurrency
     if capacity is None:
-        capacity = sum(max(holder.held, holder.wanted) for holder in state.holders.values())
+        return {name: live[name].wanted for name in asking}
     of_silent = sum(holder.held for name, holder in state.holders.items() if name not in live)
     to_divide = max(capacity - of_silent, 0)
 
@@ -261,7 +268,7 @@ def _give_slots(limit: Limit, state: State, live: Mapping[str, Holder], request:
                 live[name].in_line_since = now
                 live[name].served_since = now
 
-    line = sorted(live, key=lambda name: (live[name].in_line_since, name))
+    line = sorted(live, key=lambda name: live[name].in_line_since)
     due = divide(to_divide, {name: live[name].wanted for name in line})
     free = capacity - sum(holder.held for holder in state.holders.values())
     slots: dict[str, int] = {}
@@ -304,18 +311,17 @@ def _give_turns(
     """Give a holder a run of turns if one is free. Return its number of messages, and the time until it begins."""
     holder = live[name]
     wish = request.wishes[name]
-    in_line = {other: each for other, each in live.items() if each.next_call}
+    line = sorted((other for other in live if live[other].next_call), key=lambda other: live[other].had_turn_at)
     # Room is left for those that have waited longer, because they may renew at less lucky moments.
-    ahead = sum(
-        each.next_call for other, each in in_line.items() if (each.had_turn_at, other) < (holder.had_turn_at, name)
-    )
+    ahead = sum(live[other].next_call for other in line[: line.index(name)])
     earliest = now + request.lead
     start = max(state.next_turn(rate), earliest)
     room = (earliest + HORIZON - start) * rate - ahead
     if room <= 0:
         return 0, 0.0
 
-    calls = math.ceil(min(room, HORIZON * rate / len(in_line)) / wish.size)
+    due = divide(math.ceil(HORIZON * rate), {other: live[other].messages for other in line})[name]
+    calls = max(math.ceil(min(room, due) / wish.size), 1)
     messages = min(wish.messages, calls * wish.size)
     before_last_call = (messages - 1) // wish.size * wish.size
     state.turn_at = start + before_last_call / rate

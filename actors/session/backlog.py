@@ -5,7 +5,7 @@ handlers that never block share one task switch. With `Link.spreads`, one worker
 their settlements fall into one batch.
 
 A pause, a breaker or a rate limit keeps deliveries here, where their leases are renewed and they do not count as
-started. So does a `serial_by` key that is in use.
+started. So does a `serial_by` key that is in use. For a job's limits, see `actors.session.limited_backlog`.
 """
 
 from __future__ import annotations
@@ -67,6 +67,19 @@ class Backlog:
         """Whether a pause or the breaker keeps the deliveries here."""
         return self._throttle.stopped
 
+    @property
+    def ended(self) -> bool:
+        """Whether a worker that gets no delivery should stop."""
+        return self.closed
+
+    def admits(self) -> bool:
+        """Return whether the job's limits let a call start now. Only a probe needs this, since `take` does it."""
+        return True
+
+    def start_by(self) -> float:
+        """Return the time by which the next delivery must start."""
+        return math.inf
+
     def count_start(self) -> None:
         """Count a delivery against the rate limit. Only a probe needs this, since `take` does it."""
 
@@ -113,7 +126,7 @@ class Backlog:
     async def receive(self) -> Received[Any] | None:
         """Wait for the next delivery; return None once closed and empty. Cancellation: no delivery is taken."""
         while (received := self.take()) is None:
-            if self.closed:
+            if self.closed and self.ended:
                 return None
             await self._lot.park()
             self._woken -= 1

@@ -54,8 +54,8 @@ class BatchWorker(Worker):
         if undecodable and not (readable and undecodable[0].received.claim is not None):
             await self._apply_outcomes(undecodable)
             undecodable = []
-            # A drain, a pause or an open breaker may have begun during that settlement.
-            if self._drain.requested.is_set() or self._backlog.stopped:
+            # A drain, a pause or an open breaker may have begun during that settlement, or a limit may have filled.
+            if self._drain.requested.is_set() or self._backlog.stopped or self._admission.applies:
                 unstarted = [*readable]
                 self._in_flight.restart(unstarted)
                 self._backlog.put_first(unstarted)

@@ -56,7 +56,7 @@ class BatchCollector:
             if not filling and (first := backlog.take()) is not None:
                 self._due = math.inf
                 return self._complete([first])
-            if backlog.closed:
+            if backlog.ended:
                 return []
             with trio.move_on_at(self._due if filling else math.inf):
                 await backlog.park()
@@ -75,7 +75,9 @@ class BatchCollector:
         if backlog.first in self._alone:
             return False
         now = trio.current_time()
-        self._due = min(self._due, now + self._wait)
+        if self._due == math.inf:
+            # Half of the time that a limit allows is left for getting a worker and the other limits' shares.
+            self._due = now + min(self._wait, (backlog.start_by() - now) / 2)
         return now < self._due
 
     def _complete(self, batch: list[Received[Any]]) -> list[Received[Any]]:

@@ -11,6 +11,7 @@ import trio
 from actors.session.backlog import Backlog
 from actors.session.in_flight import InFlight
 from actors.session.lease_keeper import LeaseKeeper
+from actors.session.limited_backlog import LimitedBacklog
 from actors.session.receive_failures import ReceiveFailures
 from actors.session.services import Services
 from actors.session.traits import Traits
@@ -127,8 +128,10 @@ class Intake:
         while session.traits.needs_consumer and throttle.paused:
             await throttle.changed.wait()
 
+        backlog = self._backlog
+        wait_for_room = backlog.wait_for_room if isinstance(backlog, LimitedBacklog) else capacity.wait_for_slots
         while self.end is None:
-            free_slots = await capacity.wait_for_slots()
+            free_slots = await wait_for_room()
             if self.end is not None:  # the drain itself freed this slot
                 return
             if session.isolated:

@@ -19,7 +19,8 @@ The subscription says when the intake stops, through `carry_out`:
 * An open breaker acts as a pause does. Each *probe*, the one delivery that the breaker tries, then has a session with
   room for one delivery, because some brokers count every release.
 
-Crash isolation (`actors.supervision.isolation`) also ends the session. None of these is a restart.
+Crash isolation (`actors.supervision.isolation`) also ends the session, and so does a long wait for a limit. None of
+these is a restart.
 
 For example, at concurrency 2, the handlers of A and B are running and C is in the backlog when a drain begins with a
 grace period of 15 s. C is released at once. A returns after 3 s, and is acknowledged. B is cancelled after 15 s, and
@@ -58,6 +59,7 @@ from actors.session.handler_threads import HandlerThreads
 from actors.session.in_flight import InFlight
 from actors.session.intake import Intake, SessionParts
 from actors.session.lease_keeper import LeaseKeeper
+from actors.session.limited_backlog import LimitedBacklog
 from actors.session.outcomes import Outcomes
 from actors.session.postponer import Postponer
 from actors.session.pre_settlement import PreSettlement
@@ -85,6 +87,8 @@ __all__ = ["LinkActor"]
 
 HEALTHY_AFTER: Final = 60.0
 """Seconds after which an idle link counts as healthy."""
+LONG_WAIT: Final = 60.0
+"""Seconds after which deliveries without a lease go back to the broker if a limit has let none of them start."""
 _LOST: Final = "%s: the lease of delivery %s was lost, so its processing is cancelled. "
 _LOST_IN_THREAD: Final = (
     "%s: the lease of delivery %s was lost, but its handler runs on in a thread and can still have effects, until it "
@@ -282,6 +286,8 @@ class LinkActor:
         rate = self._subscription.rate
         source = self._subscription.source
         throttle = self._services.throttle
+        if self._services.admission.applies:
+            return LimitedBacklog(self._services, in_flight, min(self._size, self._limit), keys)
         if rate is None:
             return Backlog(spreads=link.spreads, throttle=throttle, batch_size=min(self._size, self._limit), keys=keys)
         if source.settles is SettlementMode.TOGETHER and (
@@ -316,6 +322,11 @@ class LinkActor:
                 )
                 self._start(background, "lost leases", self._serve_lost_leases)
             self._start(background, "backlog", session.backlog.run)
+            if isinstance(session.backlog, LimitedBacklog):
+                release_missed = partial(session.backlog.release_missed, self._intake.release)
+                self._start(background, "missed turns", self._reporting_failure, release_missed)
+                if session.keeper is None:
+                    self._start(background, "long waits", self._end_long_wait, session.backlog)
             self._start(background, "wind-down", self._wind_down)
             self._start(background, "grace period", self._end_grace_period)
             self._start(background, "idle timer", _report_idle_progress, progressed)
@@ -359,6 +370,7 @@ class LinkActor:
             awaits_settlement=serial and not traits.pipelines,
             outcomes=Outcomes(subscription, recorder, reader.read, pre_settlement.tentative, refunds=traits.refunds),
             breaker=services.breaker,
+            admission=services.admission,
             postponer=postponer,
             threads=HandlerThreads(services.task_name("handler thread")),
         )
@@ -434,6 +446,19 @@ class LinkActor:
                 await self._session.in_flight.capacity.changed()
             if self._end_when_finished is not None:
                 self._end(self._end_when_finished)
+
+    async def _end_long_wait(self, backlog: LimitedBacklog) -> None:
+        """End the session if a limit keeps its deliveries waiting for long, because they have no lease to renew.
+
+        A broker would time them out. Only detaching also returns those in the link's buffer.
+        """
+        while self._intake.end is None:
+            await trio.sleep(LONG_WAIT / 4)
+            is_idle = self._intake.end is None and not (self._intake.unfinished or self._isolated or self._for_probe)
+            is_held = backlog.held_for >= LONG_WAIT and self._services.admission.waiting_for is not None
+            if is_idle and is_held and self._session.traits.can_detach:
+                self._services.admission.expects_work = True
+                self._end(SessionEnd.LIMITED)
 
     async def _end_grace_period(self) -> None:
         await self._drain.grace_over.wait()

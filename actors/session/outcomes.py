@@ -50,6 +50,7 @@ class Handled:
         cause: The exception, if the policy chose the outcome.
         plan: The plan for the outcome, if already computed.
         postponed: Whether the message is to be postponed for the outcome's delay, which needs no plan.
+        before_breaker: The policy's answer, if the breaker has replaced it.
     """
 
     received: Received[Any]
@@ -57,6 +58,7 @@ class Handled:
     cause: Exception | None = None
     plan: Plan[Any] | None = None
     postponed: bool = False
+    before_breaker: Answer | None = None
 
 
 class Outcomes:
@@ -131,15 +133,15 @@ class Outcomes:
         for received in batch:
             delivery = received.delivery
             try:
-                answer = copy_context().run(policy, delivery, error)
+                chosen = copy_context().run(policy, delivery, error)
             except Exception as failure:
                 raise HandlerFailed(name, delivery, advice=_BROKEN_POLICY) from failure
-            answer, postponed = self._after_breaker(received, answer, charges.get(received))
+            answer, postponed = self._after_breaker(received, chosen, charges.get(received))
             self._recorder.handler_raised(delivery, error, answer)
             if isinstance(answer, FailFast):
                 raise HandlerFailed(name, delivery, advice=advice) from error
             if postponed:
-                outcomes.append(Handled(received, answer, error, postponed=True))
+                outcomes.append(Handled(received, answer, error, postponed=True, before_breaker=chosen))
                 continue
             plan = self.plan(answer, delivery)
             outcomes.append(Handled(received, answer, error, plan))

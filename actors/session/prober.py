@@ -48,7 +48,9 @@ async def probe(
             key = breaker.key(first)
             room_at = now + BUSY_CHECK if is_full() else now
             start = max(circuit.offer_at(key), throttle.next_start, room_at)
-            if start <= now:
+            if start <= now and not backlog.admits():
+                start = math.inf
+            elif start <= now:
                 backlog.remove_first()
                 if circuit.choose(key, now):
                     backlog.count_start()

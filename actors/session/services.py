@@ -11,6 +11,7 @@ from actors.reporting.blocking import BlockingWatch
 from actors.reporting.recorder import LedgerRecorder
 from actors.session.stragglers import Stragglers
 from actors.subscription import AnySubscription
+from actors.supervision.admission import Admission
 from actors.supervision.breaker import BreakerMember
 from actors.supervision.delay_timer import DelayTimer
 from actors.supervision.drain import Drain
@@ -32,6 +33,7 @@ class Services:
         timer: The subscription's delay timer.
         drain: The shutdown state.
         throttle: The pause switch and rate limit.
+        admission: The job's limits.
         isolation: Lets one subscription at a time handle the suspect of a crash.
         blocking: Warns of a blocked event loop.
         stragglers: The handlers of failed links that still run in threads.
@@ -46,6 +48,7 @@ class Services:
     timer: DelayTimer
     drain: Drain
     throttle: Throttle
+    admission: Admission
     isolation: Isolation
     blocking: BlockingWatch
     stragglers: Stragglers

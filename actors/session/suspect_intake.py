@@ -76,6 +76,8 @@ class SuspectIntake(Intake):
         """Handle the first suspect once nothing else is in flight. Cancellation: the caller releases what is left."""
         backlog = self._backlog
         isolation = self._services.isolation
+        if self._services.admission.has_deadlines:
+            return  # the suspect would miss its key's turn, so the next session claims it afresh
         await trio.sleep(QUIET)  # the stopped link releases the messages that were on their way
         await isolation.wait_for(self._until_handlers_have_ended, "the running handlers have finished")
         with trio.move_on_after(WIND_DOWN):

@@ -49,6 +49,7 @@ from actors.session.settler import Settler
 from actors.session.task_context import AFTER_CALL, TaskContext
 from actors.session.thread_calls import THREAD_CALLS, UNINTERRUPTIBLE, ThreadCalls
 from actors.subscription import AnySubscription, OfJob, Subscription
+from actors.supervision.admission import Admission
 from actors.supervision.breaker import BreakerMember
 from actors.supervision.drain import Drain
 from links.abc import Received, Settlement, log
@@ -91,6 +92,7 @@ class WorkerContext:
         awaits_settlement: Whether the next handler call waits for the previous settlement.
         outcomes: Applies the policy, and makes plans.
         breaker: The subscription's part in its breaker, if it has one.
+        admission: The job's limits.
         postponer: Deals with the deliveries whose failures the breaker does not count.
         threads: Runs the `def` handler of a job.
     """
@@ -107,6 +109,7 @@ class WorkerContext:
     awaits_settlement: bool
     outcomes: Outcomes
     breaker: BreakerMember | None
+    admission: Admission
     postponer: Postponer
     threads: HandlerThreads
 
@@ -135,6 +138,7 @@ class Worker:
         self._last_attempt = self._policy.max_attempts or math.inf
         self._outcomes = context.outcomes
         self._breaker = context.breaker
+        self._admission = context.admission
         self._postponer = context.postponer
         self._charges: dict[Received[Any], Charge] = {}
         """The breaker's decision on whether each delivery of the latest call uses an attempt.
@@ -290,6 +294,10 @@ class Worker:
         settlement was not sent stay unsettled.
         """
         batch = [*map(self._outcomes.checked, batch)]
+        for handled in batch:
+            answer = handled.before_breaker or handled.ending
+            if isinstance(answer, RetryAfter) and answer.slow_down is not None:
+                self._admission.slow_down(handled.received, answer.slow_down, answer.delay)
         self._end_report_unless_committing(handled.received for handled in batch)
         if self._subscription.on_dead_letter is not None:
             batch = [handled for handled in batch if await self._announce(handled)]
@@ -452,8 +460,32 @@ class Worker:
             raise error
 
     def _wrapped(self, handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
-        """Wrap the handler in the time limit, and in the reports to the breaker, which must see that limit's error."""
+        """Wrap the handler in the time limit, in the reports to the breaker, and in the slots of the job's limits."""
         limited = self._with_time_limit(named_in_log(self._subscription.name, handler))
+        return self._with_slots(self._with_breaker(limited))
+
+    def _with_slots(self, handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
+        """Make each call occupy a slot of the job's limits. A call in a thread is waited for, even if cancelled."""
+        admission = self._admission
+        if not admission.shares:
+            return handler
+
+        async def in_slots(argument: Any) -> object:
+            admission.call_began()
+            try:
+                return await handler(argument)
+            finally:
+                try:
+                    # This lets other tasks run. None of them may take the slot before a slow-down is noticed.
+                    if self._context.changed():
+                        await self._clean_up_call()  # noqa: ASYNC102 -- not a cancellation point
+                finally:
+                    admission.call_ended()
+
+        return in_slots
+
+    def _with_breaker(self, limited: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
+        """Report each call to the breaker, which must see the error of the time limit."""
         breaker = self._breaker
         if breaker is None:
             return limited
@@ -651,7 +683,7 @@ class SingleWorker(Worker):
         """Return whether a handler's result is a retry to whose plan `Outcomes.decide` would add nothing."""
         if self._outcomes.records_retries:
             return False
-        return type(result) is Retry or (type(result) is RetryAfter and result.counted)
+        return type(result) is Retry or (type(result) is RetryAfter and result.counted and result.slow_down is None)
 
     async def _finish(
         self, received: Received[Any], called: tuple[object, Exception | None] | None, plan: Plan[Any] | None

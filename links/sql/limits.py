@@ -9,7 +9,7 @@ import trio
 
 from links.abc import Broker
 from links.limit_store import LimitStore, LimitTables, Renewal
-from links.sql.admin.limit_rows import LimitRows
+from links.sql.admin.limit_rows import Asked, LimitRows
 from links.sql.database import Database
 from links.sql.layout import Layout
 from links.sql.model.ddl import Ddl, keys_table
@@ -98,10 +98,10 @@ class SqlLimitStore(LimitStore):
 
     async def renew(self, limit: Limit, request: Request) -> Renewal:
         """Apply a request to a limit's row. Cancellation: it may be applied nevertheless."""
-        clock = trio.lowlevel.current_clock().current_time
+        asked = Asked(limit, request, trio.lowlevel.current_clock().current_time, trio.current_time())
         # After a lost connection, the caller makes a new request, which says that there was an outage.
         return await self._table.call_while_open(
-            lambda rows, session: rows.renew(limit, request, clock, session), "cannot renew its share", idempotent=False
+            lambda rows, session: rows.renew(asked, session), "cannot renew its share", idempotent=False
         )
 
     async def use(self) -> dict[str, LimitUse]:

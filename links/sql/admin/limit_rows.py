@@ -10,7 +10,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from links.errors import LinkRefused
 from links.limit_store import Renewal
@@ -30,6 +30,15 @@ _KEPT_LONGER: Final = 120 * EXPIRY
 _TIDIED_AT_ONCE: Final = 1000
 
 
+class Asked(NamedTuple):
+    """A request to a limit, with the time at which it was made by `clock`, which reads trio's time in any thread."""
+
+    limit: Limit
+    request: Request
+    clock: Callable[[], float]
+    time: float
+
+
 class LimitRows(OwnTable):
     """The statements of one table of limits."""
 
@@ -43,9 +52,9 @@ class LimitRows(OwnTable):
         """Delete the rows of limits that have not been used for a long time."""
         await self._run(session, self._delete_unused)
 
-    async def renew(self, limit: Limit, request: Request, clock: Callable[[], float], session: Session) -> Renewal:
-        """Apply a request to a limit's row. `clock` returns trio's time, in any thread."""
-        return await self._run(session, partial(self._renew, limit, request, clock))
+    async def renew(self, asked: Asked, session: Session) -> Renewal:
+        """Apply a request to a limit's row."""
+        return await self._run(session, partial(self._renew, asked))
 
     async def use(self, session: Session) -> dict[str, LimitUse]:
         """Return how full each limit is."""
@@ -83,10 +92,8 @@ class LimitRows(OwnTable):
         rows = (await session.execute(f"SELECT {columns} FROM {schema.sql} AS j")).rows
         return {_text(name): use_of(self._decoded(_text(name), state), float(now)) for name, state, now in rows}
 
-    async def _renew(
-        self, limit: Limit, request: Request, clock: Callable[[], float], session: Session, schema: TableSchema[Column]
-    ) -> Renewal:
-        attempt = partial(self._try_to_renew, limit, request, clock, session, schema)
+    async def _renew(self, asked: Asked, session: Session, schema: TableSchema[Column]) -> Renewal:
+        attempt = partial(self._try_to_renew, asked, session, schema)
         for _ in range(_TRIES_WITHOUT_LOCK):
             if (renewal := await attempt(lock="")) is not None:
                 return renewal
@@ -95,19 +102,13 @@ class LimitRows(OwnTable):
                 renewal = await attempt(lock=schema.for_update)
             if renewal is not None:
                 return renewal
-        raise LinkRefused(f"{self._subject}: writing the row of limit {limit.name!r} has no effect; remove any trigger")
+        raise LinkRefused(f"{self._subject}: writing the row of {asked.limit.name!r} has no effect; remove any trigger")
 
     async def _try_to_renew(
-        self,
-        limit: Limit,
-        request: Request,
-        clock: Callable[[], float],
-        session: Session,
-        schema: TableSchema[Column],
-        *,
-        lock: str,
+        self, asked: Asked, session: Session, schema: TableSchema[Column], *, lock: str
     ) -> Renewal | None:
         """Read a limit's row and write its next state. Return None if another process has written it meanwhile."""
+        limit = asked.limit
         version = schema[LIMIT_VERSION].sql
         state = schema[LIMIT_STATE].sql
         named = {"name": schema.exact_text(limit.name)}
@@ -123,9 +124,9 @@ class LimitRows(OwnTable):
             now = (await session.execute(f"SELECT {unix_time}")).value
             old_version = None
             stored = State()
-        read_at = clock()
+        read_at = asked.clock()
 
-        renewed, answer = renew(limit, stored, request, float(now))
+        renewed, answer = renew(limit, stored, asked.request.delayed(read_at - asked.time), float(now))
         # A counter would repeat its values after the row has been deleted.
         values: dict[str, Any] = {**named, "version": secrets.randbits(63), "state": encode(renewed)}
         values["keep"] = max(renewed.matters_until(limit), float(now)) + _KEPT_LONGER

@@ -1,0 +1,285 @@
+"""The backlog of a job that has a `Limit`. It also decides how many messages the link receives.
+
+A message that waits here is of no use to another process, and a broker may time it out. So the link receives little
+more than the job has lately started, and nothing while its next call is held back.
+
+Under a limit for each key, a delivery must start by its `Received.start_by`, or else is released. The link then
+receives only for workers that are idle. After one delivery has missed its time, the order is reversed: the job first
+gets its shares, and then receives what they let it start. So a long wait costs one release. This ends when the queue
+has nothing for it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Final
+
+import trio
+
+from actors.session.backlog import Backlog
+from actors.session.in_flight import InFlight
+from actors.session.serial import SerialKeys
+from actors.session.services import Services
+from actors.supervision.share import Demand
+from links.abc import Received
+from settlement.circuit import Phase
+from settlement.shares import TICK
+
+__all__ = ["LimitedBacklog"]
+
+EARLY: Final = 0.04
+"""How many seconds before its turn a message is claimed. It is less than any link allows for `Received.start_by`."""
+EMPTY_AFTER: Final = 0.15
+"""The seconds after which a link that has received nothing is taken to have an empty queue."""
+RECENT: Final = 0.25
+"""The link may receive as many messages ahead as the job has started in this many seconds."""
+
+
+class LimitedBacklog(Backlog):
+    """A backlog that obeys the job's limits and its `rate`. A call has up to `size` deliveries."""
+
+    def __init__(self, services: Services, in_flight: InFlight, size: int, keys: SerialKeys | None) -> None:
+        super().__init__(spreads=False, throttle=services.throttle, batch_size=size, keys=keys)
+        self._admission = services.admission
+        self._drain = services.drain
+        self._rate = services.subscription.rate
+        self._still_open = in_flight.open
+        self._capacity = in_flight.capacity
+        self._now = in_flight.capacity.now
+        self._left_in_call = 0.0
+        """How many more messages the rates allow in the call that is being put together."""
+        self._is_batch_due = False
+        """Whether a worker has asked for a batch, although there may be too few deliveries to fill it."""
+        self._starts: deque[float] = deque(maxlen=in_flight.capacity.limit)
+        """When the latest messages started."""
+        self._held_since = math.inf
+        self._receiving_since = math.inf
+        self._missed: list[Received[Any]] = []
+        """The deliveries that are past their `start_by`, until they are released."""
+        self._has_missed = trio.Event()
+        self._timer = trio.CancelScope()
+
+    def __len__(self) -> int:
+        return super().__len__() + len(self._missed)
+
+    # --- starting
+
+    @property
+    def first(self) -> Received[Any] | None:
+        """The delivery that is next, if any."""
+        self._set_missed_aside(self._now())
+        return super().first
+
+    @property
+    def ended(self) -> bool:
+        """Whether no more deliveries will be handed out. One that only waits for a limit still is."""
+        return self.closed and (not self._ready or self.stopped or self._drain.requested.is_set())
+
+    @property
+    def held_for(self) -> float:
+        """The seconds for which the limits have let none of the waiting deliveries start."""
+        return max(self._now() - self._held_since, 0.0) if self._ready else 0.0
+
+    def put(self, batch: Iterable[Received[Any]]) -> None:
+        """Append deliveries without blocking. Raises `HandlerFailed`."""
+        self._receiving_since = math.inf
+        if not self._admission.has_deadlines:
+            self._admission.expects_work = False
+        super().put(batch)
+        self._set_timer(self._now())
+
+    def take(self) -> Received[Any] | None:
+        """Return the next delivery, or None if there is none or it may not start yet."""
+        self._capacity.wake()  # There is room for a delivery if one is taken, and also if a worker becomes idle.
+        if self.first is None or self.stopped:
+            self._is_batch_due = False
+            self._held_since = math.inf
+            # The keeper runs after this worker has parked, and so counts it as idle.
+            self._admission.ask(self._now())
+            return None
+        self._is_batch_due = True
+        if not self.admits():
+            return None
+        self._is_batch_due = False
+        received = self._take_now()
+        if self.ended:
+            self._woken += len(self._lot.unpark_all())
+        return received
+
+    def admits(self) -> bool:
+        """Return whether the limits and the rate let a call start now. If not, `wake` is called when they may."""
+        now = self._now()
+        self._left_in_call = 0 if now < self._throttle.next_start else self._admission.room(now)
+        if self._left_in_call:
+            self._held_since = math.inf
+            return True
+        self._held_since = min(self._held_since, now)
+        self._set_timer(now)
+        self._admission.ask(now)
+        return False
+
+    def _take_now(self) -> Received[Any] | None:
+        if not self._left_in_call:
+            return None
+        received = super()._take_now()
+        if received is not None and received in self._still_open:
+            self.count_start()
+        return received
+
+    def count_start(self) -> None:
+        """Count a delivery against the rates."""
+        self._left_in_call -= 1
+        self._starts.append(self._now())
+        self._throttle.count_delivery()
+        self._admission.count_message()
+
+    async def park(self) -> None:
+        """Wait as an idle worker until a delivery may be ready, without taking it. Cancellation: no effect."""
+        self._capacity.wake()
+        await super().park()
+
+    def wake(self) -> None:
+        """Wake workers for the waiting deliveries, and the intake."""
+        if self.ended:
+            self._woken += len(self._lot.unpark_all())
+        super().wake()
+        self._capacity.wake()
+
+    def _free_workers(self) -> int:
+        """Return how many calls could start now, as far as the workers, a pause and the breaker are concerned."""
+        throttle = self._throttle
+        if not throttle.stopped:
+            return self.idle_workers
+        return int(throttle.phase is Phase.PROBING and not throttle.paused)
+
+    def _calls_by_own_rate(self, now: float, ahead: float) -> float:
+        """Return how many calls the subscription's own `rate` allows within `ahead` seconds."""
+        if self._rate is None:
+            return math.inf
+        seconds = now + ahead - max(self._throttle.next_start, now)
+        return 0 if seconds < 0 else 1 + math.floor(seconds * self._rate / self._batch_size)
+
+    def demand(self, now: float) -> Demand:
+        """Return what the job would start if its shares allowed that."""
+        size = self._batch_size
+        waiting = len(self._ready)
+        if now - self._receiving_since > EMPTY_AFTER:
+            self._admission.expects_work = False
+        if not waiting and self._admission.expects_work:
+            waiting = size
+        if waiting < size and not (self._is_batch_due or self.stopped):
+            return Demand()
+        # The worker that is asking for a delivery is not among the idle ones.
+        workers = max(self._free_workers(), self._is_batch_due and not self.stopped)
+        by_rate = self._calls_by_own_rate(now, TICK)
+        if not waiting or not by_rate or (self.stopped and not workers):
+            return Demand()
+        calls = int(min(max(waiting // size, 1), workers, by_rate))
+        return Demand(calls, min(waiting, calls * size), has_work=True)
+
+    # --- receiving
+
+    async def wait_for_room(self) -> int:
+        """Wait until the link should receive, and return for how many deliveries. Cancellation: no effect."""
+        self._receiving_since = math.inf
+        while True:
+            free_slots = await self._capacity.wait_for_slots()
+            now = self._now()
+            if (room := self._room(now)) > 0:
+                self._receiving_since = now
+                return int(min(free_slots, max(room, self._capacity.claim_size)))
+            self._set_timer(now)
+            if self._admission.expects_work:
+                self._admission.ask(now)
+            await self._capacity.changed()
+
+    def _room(self, now: float) -> float:
+        """Return how many more deliveries are worth having."""
+        admission = self._admission
+        size = self._batch_size
+        waiting = len(self._ready)
+        if admission.has_deadlines or admission.expects_work:
+            room = min(self._free_workers(), self._calls_by_own_rate(now, EARLY)) * size
+            if admission.expects_work and room > waiting:
+                room = min(room, admission.room(now, EARLY))
+            return room - waiting
+
+        while self._starts and self._starts[0] < now - RECENT:
+            self._starts.popleft()
+        wanted = len(self._starts) + size
+        # Waiting until half of them have started saves claims.
+        return wanted - waiting if waiting < size or waiting <= wanted // 2 else 0
+
+    # --- deadlines
+
+    def start_by(self) -> float:
+        """Return the time by which the next delivery must start."""
+        if self._admission.has_deadlines and self._ready and (time := self._ready[0].start_by) is not None:
+            return time
+        return math.inf
+
+    def _set_missed_aside(self, now: float) -> None:
+        while self.start_by() < now:
+            self._missed.append(self._ready.popleft())
+            self._admission.expects_work = True
+            self._has_missed.set()
+
+    def take_from_claim(self, claim: object) -> Received[Any] | None:
+        """Take the next delivery to fill up a batch, or return None unless it belongs to the batch's `claim`."""
+        self._set_missed_aside(self._now())
+        return super().take_from_claim(claim)
+
+    def take_all(self) -> list[Received[Any]]:
+        """Remove and return all waiting deliveries."""
+        self._ready.extendleft(reversed(self._missed))
+        self._missed = []
+        rest = super().take_all()
+        self.wake()
+        return rest
+
+    async def release_missed(self, release: Callable[[Sequence[Received[Any]]], Awaitable[None]]) -> None:
+        """Release each delivery that misses its `start_by`. Cancellation: they return when the link closes."""
+        while True:
+            await self._has_missed.wait()
+            self._has_missed = trio.Event()
+            missed = self._missed
+            self._missed = []
+            await release(missed)
+            del missed  # or their bodies would stay in memory
+
+    # --- time
+
+    def _set_timer(self, now: float) -> None:
+        """Have `wake` called when the passing of time alone next changes anything."""
+        turns = [self._throttle.next_start, *(share.next_turn for share in self._admission.shares)]
+        if self._admission.has_deadlines or self._admission.expects_work:
+            turns += [turn - EARLY / 2 for turn in turns]
+        # A delivery may still start at its `start_by`.
+        times = [*turns, self.start_by() + EARLY / 10]
+        self._timer.deadline = min(self._timer.deadline, *(time for time in times if time > now), math.inf)
+
+    async def run(self) -> None:
+        """Wake the workers whenever something may let a delivery start. Cancellation: no effect."""
+        self._admission.backlog = self
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(super().run)
+                nursery.start_soon(self._follow_time)
+                await self._drain.requested.wait()
+                self.wake()
+                self._admission.ask(self._now())
+        finally:
+            self._admission.backlog = None
+            self._admission.waiting_for = None
+
+    async def _follow_time(self) -> None:
+        while True:
+            self._timer = trio.CancelScope()
+            now = self._now()
+            self._set_missed_aside(now)
+            self._set_timer(now)
+            self.wake()
+            with self._timer:
+                await trio.sleep_forever()
