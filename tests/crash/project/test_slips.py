@@ -1,6 +1,8 @@
 """Tests that try nothing have to fail. Those that use the fixture in unusual ways have to work."""
 
+import gc
 import itertools
+import time
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -39,6 +41,30 @@ def test_finished_is_forgotten(crash, world):
     app.handle(PAY)(right.with_items)
     with app.testing(crash=crash) as test:
         test.publish(PAY, 7)
+
+
+@pytest.mark.parametrize("then", ["handled", "delayed", "in a table"])
+def test_the_last_job_is_not_waited_for(crash, then, sqlite_broker):
+    app = App(MemoryBroker(), lifespan=lambda: nullcontext([]))
+    app.handle(PAY)(charge_twice)
+    with app.testing(crash=crash, broker=sqlite_broker if then == "in a table" else None) as test:
+        test.publish(PAY, 7)
+        test.finished()
+        acked = test.runtime.ledger("pay").acked
+        test.publish(PAY, 8, delay=60 if then == "delayed" else None)
+        while then == "handled" and test.runtime.ledger("pay").acked == acked:
+            time.sleep(0.001)
+
+
+def test_a_job_without_a_handler_needs_no_waiting(crash, sqlite_broker):
+    receipt = Job("receipt", int)
+    app = App(MemoryBroker(), lifespan=lambda: nullcontext([]))
+    app.handle(PAY)(charge_twice)
+    app.add(receipt)
+    with app.testing(crash=crash, broker=sqlite_broker) as test:
+        test.publish(PAY, 7)
+        test.finished()
+        test.publish(receipt, 7)
 
 
 def test_the_handler_is_a_mock(crash):
@@ -91,6 +117,34 @@ def test_the_assertion_follows_the_block_in_a_loop():
         charges = []
         pay(charge_twice, crash, charges)
         assert charges == [7]
+
+
+@pytest.mark.parametrize("runs", [2, 3])
+def test_a_loop_that_is_left_early_is_not_said_to_have_failed(capsys, runs):
+    for number, crash in enumerate(crash_points(), 1):
+        pay(charge_twice, crash, [])
+        if number == runs:
+            break
+    report = capsys.readouterr().err
+    assert "left early, by a failure or by `break`" in report
+    assert "It fails" not in report
+    assert "has failed when" not in report
+
+
+@pytest.mark.parametrize("freezes", [True, False])
+def test_what_the_program_has_frozen_stays_frozen_and_nothing_else(freezes):
+    early = [[]]
+    if freezes:
+        gc.freeze()
+    late = [[]]
+    try:
+        for crash in crash_points():
+            pay(charge_twice, crash, [])
+        collected = {id(each) for each in gc.get_objects()}
+    finally:
+        gc.unfreeze()
+    assert (id(early) not in collected) == freezes
+    assert id(late) in collected
 
 
 def test_the_crash_uses_the_only_attempt(crash):
