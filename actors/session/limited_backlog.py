@@ -201,7 +201,8 @@ class LimitedBacklog(Backlog):
         size = self._batch_size
         waiting = len(self._ready)
         if admission.has_deadlines or admission.expects_work:
-            room = min(self._free_workers(), self._calls_by_own_rate(now, EARLY)) * size
+            by_rates = (1 + math.floor(EARLY * each.limit.rate / size) for each in admission.shares if each.limit.rate)
+            room = min(self._free_workers(), self._calls_by_own_rate(now, EARLY), *by_rates) * size
             if admission.expects_work and room > waiting:
                 room = min(room, admission.room(now, EARLY))
             return room - waiting

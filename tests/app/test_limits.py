@@ -1,0 +1,707 @@
+"""What `limited_by=` and `slow_down=` do, with several apps on one `MemoryBroker` as the workers, in virtual time."""
+
+import asyncio
+import contextvars
+import logging
+import threading
+from collections import Counter
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+import trio
+import trio.testing
+
+from actors import App, Job, Limit, Subscription
+from actors.runtime import running_subscriptions
+from links.errors import LinkBroken
+from links.limit_store import LocalLimitStore
+from links.memory import MemoryBroker
+from links.runtime import DEFAULT_LIMITS, limit_store_of
+from links.sql import SqlBroker
+from settlement import Breaker, RetryAfter
+from settlement.shares import EXPIRY, LimitUse, Request, Wish
+from tests.support.waiting import PATIENCE, UNTIL_FULL, until
+
+pytestmark = pytest.mark.slow
+
+A = Job("a", int)
+B = Job("b", int)
+C = Job("c", int)
+FAIR = Job("fair", int, fair=True)
+ONE = Limit("one", concurrency=1)
+OTHER = Limit("other", concurrency=1)
+TEN = Limit("ten", concurrency=10)
+TWENTY_A_SECOND = Limit("twenty", rate=20)
+TENANT = Limit("tenant", concurrency=2, rate=5, per_key=True)
+
+
+class Fleet:
+    """Workers on one broker, and what their handlers have recorded. Times count from the fleet's creation."""
+
+    def __init__(self, workers=3):
+        self.broker = MemoryBroker()
+        self.store = limit_store_of(self.broker, DEFAULT_LIMITS)
+        self.apps = [App(self.broker) for _ in range(workers)]
+        self.runtimes = []
+        self.starts = []
+        self.running = Counter()
+        self.peak = Counter()
+        self.attempts = set()
+        self._created = trio.current_time()
+
+    @property
+    def now(self):
+        return trio.current_time() - self._created
+
+    def handle(self, job, limits, seconds=0.05, *, outcome=lambda _: None, apps=None, **options):
+        limits = limits if isinstance(limits, list) else [limits]
+        names = [limit.name for limit in limits]
+
+        async def handler(given):
+            deliveries = given if isinstance(given, list) else [given]
+            self.starts += [(self.now, job, each) for each in deliveries]
+            self.attempts.update(each.attempt for each in deliveries)
+            self.running.update(names)
+            self.peak |= self.running
+            try:
+                await trio.sleep(seconds)
+            finally:
+                self.running.subtract(names)
+            return outcome(given)
+
+        for app in apps or self.apps:
+            app.handle(job, **{"concurrency": 8, "limited_by": limits, **options})(handler)
+
+    def fill(self, job, count):
+        self.broker.fill(job.name, [b"%d" % number for number in range(count)])
+
+    def times(self, job=None, after=0):
+        return [time for time, of, _ in self.starts if job in (None, of) and time >= after]
+
+    def most_in_a_second(self, times=None):
+        times = self.times() if times is None else times
+        return max(sum(first <= time < first + 1 for time in times[index:][:500]) for index, first in enumerate(times))
+
+    def released(self, job):
+        return sum(runtime.ledger(job.name).unsettled for runtime in self.runtimes)
+
+    @asynccontextmanager
+    async def open(self):
+        async with AsyncExitStack() as stack:
+            self.runtimes = [await stack.enter_async_context(app.open()) for app in self.apps]
+            yield
+            for runtime in self.runtimes:
+                runtime.drain()
+
+    async def run(self, seconds):
+        async with self.open():
+            await trio.sleep(seconds)
+
+
+@pytest.fixture
+def renewals(monkeypatch):
+    """The requests that have reached the store. While `renewals.error` is set, they fail."""
+
+    class Renewals(list):
+        error = None
+
+    seen = Renewals()
+    original = LocalLimitStore.renew
+
+    async def renew(store, limit, request):
+        seen.append(request)
+        if seen.error is not None:
+            await trio.lowlevel.checkpoint()
+            raise seen.error
+        return await original(store, limit, request)
+
+    monkeypatch.setattr(LocalLimitStore, "renew", renew)
+    return seen
+
+
+def slow_down_once(limit, seconds=10, **options):
+    """Return a function that makes the outcome of each call, of which only the first is a slow-down."""
+    outcomes = [RetryAfter(seconds, slow_down=limit, **options)]
+    return lambda *_: outcomes.pop() if outcomes else None
+
+
+# --- slots and turns
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+async def test_a_job_gets_its_part_of_a_full_limit(workers, renewals, autojump_clock):
+    fleet = Fleet(workers)
+    fleet.handle(A, TEN, concurrency=12)
+    fleet.handle(B, TEN, concurrency=12, apps=fleet.apps[-1:])
+    fleet.fill(A, 1500)
+    async with fleet.open():
+        await trio.sleep(2)
+        fleet.fill(B, 500)
+        await trio.sleep(4)
+    assert fleet.peak["ten"] == 10
+    assert fleet.times(B)[0] < 3
+    assert len(fleet.times(B)) > 100
+    assert len(fleet.starts) > 0.9 * 6 * 200
+    assert len(renewals) < 0.1 * len(fleet.starts)
+
+
+@pytest.mark.parametrize("limit", [ONE, Limit("slow", rate=0.5), Limit("both", concurrency=1, rate=0.5)], ids=repr)
+async def test_jobs_take_turns_at_a_scarce_limit(limit, autojump_clock):
+    fleet = Fleet(2)
+    for job in (A, B):
+        fleet.handle(job, limit, 0.3)
+        fleet.fill(job, 200)
+    await fleet.run(40)
+    assert fleet.peak[limit.name] == 1
+    assert min(len(fleet.times(A)), len(fleet.times(B))) > 0.25 * len(fleet.starts)
+
+
+@pytest.mark.parametrize(
+    ("rate", "workers", "options"),
+    [(20, 1, {}), (20, 3, {}), (20, 3, {"concurrency": 1}), (20, 12, {}), (2, 3, {}), (200, 3, {})],
+)
+async def test_a_rate_is_kept_and_used(rate, workers, options, autojump_clock):
+    fleet = Fleet(workers)
+    fleet.handle(A, Limit("vendor", rate=rate), **options)
+    fleet.fill(A, 10 * rate)
+    await fleet.run(6)
+    assert fleet.most_in_a_second() <= rate + max(1, 0.025 * rate)
+    assert len(fleet.starts) >= 0.85 * 6 * rate
+
+
+async def test_a_rate_counts_the_messages_of_a_batch_and_concurrency_its_calls(autojump_clock):
+    fleet = Fleet()
+    fleet.handle(A, Limit("both", concurrency=2, rate=10), 3, size=10)
+    fleet.fill(A, 300)
+    await fleet.run(20)
+    calls = sorted(Counter(fleet.times()).items())
+    assert fleet.peak["both"] == 2
+    assert max(size for _, size in calls) == 10
+    assert all(later - time >= size / 10 - 0.08 for (time, size), (later, _) in zip(calls, calls[1:], strict=False))
+
+
+async def test_a_batch_that_is_filling_holds_no_slot(autojump_clock):
+    fleet = Fleet(1)
+    fleet.handle(A, ONE, size=10, wait=30)
+    fleet.fill(A, 3)
+    async with fleet.open():
+        await trio.sleep(20)
+        assert await fleet.store.use() == {}
+        await trio.sleep(11)
+    assert len(fleet.starts) == 3
+
+
+async def test_a_handlers_own_rate_applies_too_and_leaves_the_slots_to_others(autojump_clock):
+    fleet = Fleet(1)
+    fleet.handle(A, ONE, rate=0.1)
+    fleet.fill(A, 5)
+    async with fleet.open():
+        await trio.sleep(5)
+        assert (await fleet.store.use())["one"].held == 0
+        await trio.sleep(20)
+    assert [round(time) for time in fleet.times()] == [0, 10, 20]
+
+
+async def test_an_idle_worker_renews_nothing_and_starts_new_work_at_once(renewals, autojump_clock):
+    fleet = Fleet(1)
+    fleet.handle(A, Limit("both", concurrency=2, rate=20))
+    async with fleet.open():
+        await trio.sleep(5)
+        assert renewals == []
+        fleet.fill(A, 1)
+        await trio.sleep(2)
+        count = len(renewals)
+        await trio.sleep(100)
+    assert len(renewals) == count
+    assert fleet.times() == [pytest.approx(5)]
+
+
+# --- waiting
+
+
+async def test_waiting_is_no_failure_and_hoards_nothing(autojump_clock):
+    fleet = Fleet(2)
+    fleet.handle(A, ONE, 50, apps=fleet.apps[:1], stuck_after=None)
+    fleet.handle(B, ONE, apps=fleet.apps[1:], within=1, stuck_after=5, lease=10)
+    fleet.fill(A, 1)
+    async with fleet.open():
+        await trio.sleep(1)
+        fleet.fill(B, 20)
+        await trio.sleep(40)
+        (waiting,) = running_subscriptions(fleet.runtimes[1])
+        assert waiting.waiting_for_limit == "one"
+        assert await fleet.store.use() == {"one": LimitUse(held=1, waiting=1)}
+        assert not fleet.runtimes[1].health().degraded
+        assert fleet.broker.unsettled("b") == 1
+        await trio.sleep(15)
+        assert waiting.waiting_for_limit is None
+    assert len(fleet.times(B)) == 20
+    assert fleet.attempts == {1}
+
+
+async def test_a_message_without_a_lease_goes_back_once_during_a_long_wait(autojump_clock):
+    fleet = Fleet(1)
+    fleet.handle(A, ONE, outcome=slow_down_once(ONE, 300, counted=False))
+    fleet.fill(A, 5)
+    async with fleet.open():
+        await trio.sleep(100)
+        assert fleet.broker.unsettled("a") == 0
+        released = fleet.released(A)
+        await trio.sleep(199)
+        assert fleet.released(A) == released
+        assert fleet.runtimes[0].health().ready
+        await trio.sleep(3)
+        assert fleet.runtimes[0].ledger("a").acked == 5
+    assert fleet.attempts == {1}
+
+
+async def test_a_paused_job_gives_its_slots_back(autojump_clock):
+    fleet = Fleet(1)
+    fleet.handle(A, TEN)
+    fleet.fill(A, 500)
+    async with fleet.open():
+        await trio.sleep(1)
+        fleet.runtimes[0].pause()
+        await trio.sleep(1)
+        assert await fleet.store.use() == {"ten": LimitUse()}
+        fleet.runtimes[0].resume()
+        await trio.sleep(0.1)
+        assert fleet.times(after=2)
+
+
+# --- several limits
+
+
+@pytest.mark.parametrize(("full", "free"), [(ONE, OTHER), (OTHER, ONE)])
+async def test_a_job_that_waits_long_for_one_limit_leaves_the_other_free(full, free, autojump_clock):
+    fleet = Fleet(1)
+    fleet.handle(A, full, 30)
+    fleet.handle(B, [full, free])
+    fleet.handle(C, free, 0.5)
+    fleet.fill(A, 1)
+    async with fleet.open():
+        await trio.sleep(1)
+        fleet.fill(B, 1)
+        await trio.sleep(0.1)
+        fleet.fill(C, 40)
+        await trio.sleep(24)
+        assert len(fleet.times(C)) == 40
+        await trio.sleep(6)
+    assert len(fleet.times(B)) == 1
+
+
+@pytest.mark.parametrize("seconds", [0.2, 2])
+async def test_a_job_gets_through_two_limits_that_others_keep_full(seconds, autojump_clock):
+    fleet = Fleet(2)
+    fleet.handle(A, ONE, seconds)
+    fleet.handle(B, OTHER, 1.4 * seconds)
+    fleet.handle(C, [ONE, OTHER], seconds)
+    async with fleet.open():
+        fleet.fill(A, 900)
+        fleet.fill(B, 900)
+        await trio.sleep(1)
+        fleet.fill(C, 2)
+        await fleet.runtimes[0].wait_for("c", acked=1, within=100)
+    assert fleet.peak == {"one": 1, "other": 1}
+
+
+async def test_a_job_takes_little_more_of_a_wide_limit_than_a_narrow_one_lets_it_use(autojump_clock):
+    fleet = Fleet(1)
+    fleet.handle(A, [ONE, TEN], 0.5)
+    fleet.fill(A, 50)
+    async with fleet.open():
+        await trio.sleep(3.1)
+        assert (await fleet.store.use())["ten"].held == 1
+    assert len(fleet.starts) == 7
+
+
+# --- other options
+
+
+async def test_the_single_calls_of_a_failed_batch_keep_to_the_limit(autojump_clock):
+    def fail_together(batch):
+        if len(batch) > 1:
+            raise KeyError("sku")
+
+    fleet = Fleet(2)
+    fleet.handle(A, ONE, outcome=fail_together, size=5, isolate_failures=True)
+    fleet.fill(A, 20)
+    await fleet.run(10)
+    assert fleet.peak["one"] == 1
+    assert sum(runtime.ledger("a").acked for runtime in fleet.runtimes) == 20
+
+
+async def test_serial_keys_keep_their_order(autojump_clock):
+    fleet = Fleet(1)
+    fleet.handle(A, Limit("two", concurrency=2), serial_by=lambda delivery: delivery.message // 4)
+    fleet.fill(A, 16)
+    await fleet.run(3)
+    messages = [delivery.message for _, _, delivery in fleet.starts]
+    assert fleet.peak["two"] == 2
+    assert sorted(messages, key=lambda message: message // 4) == list(range(16))
+
+
+async def test_a_probe_waits_for_the_limit(autojump_clock):
+    def fail_at_first(_delivery):
+        if fleet.now < 1:
+            raise OSError("down")
+
+    fleet = Fleet(1)
+    fleet.handle(A, ONE, outcome=fail_at_first, breaker=Breaker(on=OSError, after=2, wait=5))
+    fleet.handle(B, ONE, 20)
+    fleet.fill(A, 10)
+    async with fleet.open():
+        await trio.sleep(2)
+        fleet.fill(B, 1)
+        await trio.sleep(60)
+        assert fleet.runtimes[0].ledger("a").acked == 10
+    assert fleet.peak["one"] == 1
+
+
+async def test_the_suspect_of_a_crash_waits_for_the_limit(autojump_clock):
+    fleet = Fleet(1)
+    fleet.handle(A, ONE, 1, max_attempts=1)
+    fleet.fill(A, 1)
+    with trio.move_on_after(0.5):
+        await fleet.run(5)
+    async with fleet.broker.connect():
+        await fleet.store.renew(ONE, Request({"killed/a": Wish(slots=1)}))
+    await fleet.run(EXPIRY + 5)
+    assert [delivery.attempt for _, _, delivery in fleet.starts] == [1, 2]
+    assert fleet.times()[1] >= EXPIRY
+
+
+# --- ends and outages
+
+
+async def test_a_drain_gives_each_slot_back_as_its_call_ends(autojump_clock):
+    limit = Limit("two", concurrency=2)
+    app = App(MemoryBroker())
+    store = limit_store_of(app.broker, DEFAULT_LIMITS)
+
+    @app.handle(A, concurrency=4, limited_by=limit)
+    async def take(delivery):
+        await trio.sleep(delivery.message)
+
+    async with app.open() as runtime:
+        await app.publish_many(A, [2, 4, 9])
+        await trio.sleep(1)
+        runtime.drain()
+        await trio.sleep(1.01)
+        assert (await store.use())["two"].held == 1
+    assert (await store.use())["two"].held == 0
+
+
+async def test_nothing_starts_or_fails_while_the_store_is_down(renewals, autojump_clock):
+    fleet = Fleet()
+    fleet.handle(A, Limit("four", concurrency=4), 0.3, lease=30)
+    fleet.handle(B, Limit("four", concurrency=4), 80, apps=fleet.apps[-1:])
+    fleet.fill(B, 1)
+    fleet.fill(A, 300)
+    async with fleet.open():
+        await trio.sleep(2)
+        renewals.error = LinkBroken("the disk is on fire")
+        await trio.sleep(2 * EXPIRY)
+        assert fleet.times(after=3) == []
+        assert all("on fire" in str(runtime.health().problems) for runtime in fleet.runtimes)
+        renewals.error = None
+        await trio.sleep(20)
+        assert not any(runtime.health().degraded for runtime in fleet.runtimes)
+        assert fleet.runtimes[-1].ledger("b").acked == 1
+    assert fleet.times(after=60)
+    assert fleet.peak["four"] == 4
+    assert fleet.attempts == {1}
+
+
+@pytest.mark.parametrize("ending", ["within", "drain", "failed link"])
+async def test_a_thread_keeps_its_slot_until_it_ends(ending):
+    app = App(MemoryBroker(), grace=0)
+    store = limit_store_of(app.broker, DEFAULT_LIMITS)
+    calls = []
+    may_end = threading.Event()
+
+    @app.handle(A, concurrency=3, limited_by=ONE, within=0.01 if ending == "within" else None)
+    def block(delivery):
+        calls.append(delivery.message)
+        may_end.wait(PATIENCE)
+
+    async with app.open() as runtime:
+        try:
+            await app.publish_many(A, [1, 2])
+            await until(lambda: calls)
+            if ending == "drain":
+                runtime.drain()
+            elif ending == "failed link":
+                app.broker.sever("a")
+                await until(lambda: runtime.statistics()["a"].restarts and runtime.ledger("a").in_flight)
+            await trio.sleep(0.6)  # for two renewals
+            assert (await store.use())["one"].held == 1
+            assert calls == [1]
+        finally:
+            may_end.set()
+    assert (await store.use())["one"].held == 0
+
+
+def test_asyncio_handlers_are_limited():
+    app = App(MemoryBroker(), loop="asyncio")
+    running = []
+    most = []
+
+    @app.handle(A, concurrency=4, limited_by=Limit("two", concurrency=2))
+    async def count(delivery):
+        running.append(delivery)
+        most.append(len(running))
+        await asyncio.sleep(0.02)
+        running.remove(delivery)
+
+    with app.testing() as test:
+        test.publish_many(A, range(12))
+        test.finished()
+    assert max(most) == 2
+
+
+# --- slow-downs
+
+
+SET_BY_HANDLER = contextvars.ContextVar("set_by_handler")
+
+
+def raise_once():
+    errors = [OSError("429")]
+
+    def outcome(_given):
+        if errors:
+            raise errors.pop()
+
+    return outcome
+
+
+def as_middleware(outcome):
+    async def middleware(call_next, given):
+        await call_next(given)
+        SET_BY_HANDLER.set(True)
+        return outcome(given)
+
+    return middleware
+
+
+def in_a_list(outcome):
+    return lambda batch: [outcome(each) for each in batch]
+
+
+SLOW = RetryAfter(10, slow_down=ONE)
+SOURCES_OF_SLOW_DOWNS = {
+    "counted": lambda: {"outcome": slow_down_once(ONE), "record_failure": False},
+    "uncounted": lambda: {"outcome": slow_down_once(ONE, counted=False)},
+    "dead letter": lambda: {"outcome": slow_down_once(ONE), "max_attempts": 1},
+    "batch": lambda: {"outcome": slow_down_once(ONE), "size": 2},
+    "part of a batch": lambda: {"outcome": in_a_list(slow_down_once(ONE)), "size": 2},
+    "middleware": lambda: {"middleware": [as_middleware(slow_down_once(ONE))]},
+    "policy": lambda: {"outcome": raise_once(), "on_error": SLOW},
+    "postponed": lambda: {"outcome": raise_once(), "on_error": SLOW, "breaker": Breaker(on=OSError, after=1, wait=20)},
+}
+
+
+@pytest.mark.parametrize("source", SOURCES_OF_SLOW_DOWNS)
+async def test_a_slow_down_stops_every_job_of_the_limit(source, autojump_clock):
+    fleet = Fleet(2)
+    fleet.handle(A, ONE, apps=fleet.apps[:1], **SOURCES_OF_SLOW_DOWNS[source]())
+    fleet.handle(B, ONE, apps=fleet.apps[1:])
+    fleet.fill(A, 6)
+    async with fleet.open():
+        await trio.sleep(1)
+        fleet.fill(B, 1)
+        await trio.sleep(14)
+    assert 10 <= min(time for time in fleet.times() if time > 0) < 10.5
+
+
+async def test_a_slow_down_reaches_busy_workers_within_a_second(autojump_clock):
+    fleet = Fleet()
+    once = slow_down_once(TEN, counted=False)
+    fleet.handle(A, TEN, outcome=lambda _: once() if fleet.now > 2 else None)
+    fleet.fill(A, 900)
+    await fleet.run(13)
+    assert 11.9 < fleet.times(after=3)[0] < 12.5
+    assert fleet.attempts == {1}
+
+
+async def test_a_slow_down_outlasts_a_failed_write_a_shorter_one_and_a_restart(renewals, autojump_clock):
+    def slow_down(delivery):
+        if fleet.now > 10:
+            return None
+        renewals.error = LinkBroken("not now")
+        return RetryAfter([40, 5][delivery.message], counted=False, slow_down=TEN)
+
+    fleet = Fleet(1)
+    fleet.handle(A, TEN, 1, outcome=slow_down)
+    fleet.fill(A, 2)
+    async with fleet.open():
+        await trio.sleep(3)
+        renewals.error = None
+        await trio.sleep(1)
+    assert (await fleet.store.use())["ten"].slow_down == pytest.approx(37, abs=0.1)
+    await fleet.run(40)
+    assert 41 <= fleet.times(after=1)[0] < 41.5
+
+
+@pytest.mark.parametrize("kind", ["job", "subscription"])
+async def test_a_slow_down_of_another_limit_is_reported_and_only_retries(kind, caplog, autojump_clock):
+    app = App(MemoryBroker())
+    calls = []
+
+    async def handler(delivery):
+        calls.append(round(trio.current_time()))
+        return RetryAfter(10, slow_down=OTHER) if len(calls) <= 2 else None
+
+    if kind == "job":
+        app.handle(A, limited_by=ONE)(handler)
+    else:
+        app.add(Subscription(app.broker.queue("a"), handler))
+    app.broker.fill("a", [b"1", b"2"])
+    async with app.open():
+        await trio.sleep(20)
+    (error,) = (record.getMessage() for record in caplog.records if record.levelno == logging.ERROR)
+    assert "limit 'other', which the handler is not limited by" in error
+    assert calls == [0, 0, 10, 10]
+
+
+# --- together with a limit for each key
+
+
+async def publish_for_tenants(fleet, tenants, count):
+    await fleet.apps[0].publish_many(FAIR, range(tenants * count), key=lambda number: str(number % tenants))
+
+
+@pytest.mark.parametrize(("tenants", "most"), [(1, 5), (3, 15), (10, 20)])
+@pytest.mark.parametrize("workers", [1, 3])
+async def test_both_kinds_of_limit_hold_and_the_tighter_is_used(tenants, most, workers, autojump_clock):
+    fleet = Fleet(workers)
+    fleet.handle(FAIR, [TENANT, Limit("vendor", concurrency=10, rate=20)])
+    async with fleet.open():
+        await publish_for_tenants(fleet, tenants, 60)
+        await trio.sleep(10)
+        released = fleet.released(FAIR)
+    print(len(fleet.starts) / 10 / most, released)
+    assert fleet.most_in_a_second() <= 21
+    for tenant in range(tenants):
+        assert fleet.most_in_a_second([time for time, _, each in fleet.starts if each.message % tenants == tenant]) <= 6
+    assert len(fleet.starts) >= 0.8 * 10 * most
+    assert released < 0.4 * len(fleet.starts)
+    assert fleet.attempts == {1}
+
+
+@pytest.mark.parametrize("obstacle", ["slow-down", "full limit", "own rate", "busy workers"])
+async def test_a_long_wait_does_not_claim_and_release_in_a_loop(obstacle, autojump_clock):
+    fleet = Fleet(1)
+    options = {
+        "slow-down": {"outcome": slow_down_once(ONE, 20, counted=False)},
+        "full limit": {"seconds": 20},
+        "own rate": {"rate": 1 / 20},
+        "busy workers": {"seconds": 20, "concurrency": 1},
+    }
+    fleet.handle(FAIR, [TENANT, ONE], **options[obstacle])
+    async with fleet.open():
+        await publish_for_tenants(fleet, 3, 3)
+        await trio.sleep(2)
+        released = fleet.released(FAIR)
+        await trio.sleep(17)
+        assert fleet.released(FAIR) == released
+        assert fleet.runtimes[0].ledger("fair").in_flight <= 1
+        await trio.sleep(2)
+    assert 19.9 < fleet.times()[1] < 20.5
+
+
+async def test_a_batch_starts_before_its_messages_miss_their_turn(autojump_clock):
+    fleet = Fleet(1)
+    fleet.handle(FAIR, TENANT, size=10, wait=UNTIL_FULL)
+    async with fleet.open():
+        await publish_for_tenants(fleet, 2, 3)
+        await trio.sleep(2)
+        assert fleet.released(FAIR) == 0
+    assert len(fleet.starts) == 6
+
+
+async def test_a_slow_down_for_each_key_stops_only_that_key(autojump_clock):
+    fleet = Fleet(1)
+    fleet.handle(FAIR, TENANT, outcome=slow_down_once(TENANT, counted=False), concurrency=1)
+    async with fleet.open():
+        await publish_for_tenants(fleet, 2, 3)
+        await trio.sleep(9)
+    assert [delivery.message for _, _, delivery in fleet.starts] == [0, 1, 3, 5]
+
+
+# --- under app.testing()
+
+
+@pytest.fixture(params=["memory", "frozen clock", "sqlite"])
+def test_broker(request, tmp_path):
+    """The argument `broker` of `App.testing`, and the clock to run it with."""
+    broker = SqlBroker(tmp_path / "test.db") if request.param == "sqlite" else None
+    return broker, trio.testing.MockClock() if request.param == "frozen clock" else None
+
+
+def test_a_test_keeps_to_concurrency_but_waits_for_no_rate_or_slow_down(test_broker, tmp_path):
+    broker, clock = test_broker
+    real = tmp_path / "real.db"
+    app = App(MemoryBroker(), limits=SqlBroker(real).limits())
+    vendor = Limit("vendor", concurrency=2, rate=1e-6)
+    tenant = Limit("tenant", concurrency=1, rate=1e-6, per_key=True)
+    running = Counter()
+    most = Counter()
+    slow_downs = [RetryAfter(3600, slow_down=each) for each in (vendor, tenant, TWENTY_A_SECOND)]
+
+    async def occupy(*names):
+        running.update(names)
+        most.update(running - most)
+        for _ in range(50):
+            await trio.lowlevel.checkpoint()
+        running.subtract(names)
+
+    @app.handle(FAIR, concurrency=4, limited_by=[vendor, tenant, TWENTY_A_SECOND])
+    async def sync(delivery):
+        await occupy("vendor", delivery.message % 3)
+        return slow_downs.pop() if slow_downs else None
+
+    @app.handle(A, concurrency=4, limited_by=vendor)
+    async def other(_delivery):
+        await occupy("vendor")
+
+    async def main():
+        async with app.testing(broker=broker) as test:
+            await app.publish_many(FAIR, range(9), key=lambda number: str(number % 3))
+            await app.publish_many(A, range(9))
+            await test.finished()
+            assert test.runtime.ledger("fair").acked == 9
+
+    trio.run(main, clock=clock)
+    assert most == {"vendor": 2, 0: 1, 1: 1, 2: 1}
+    assert not real.exists()
+
+
+def test_a_partial_batch_in_a_test_does_not_wait_for_what_a_limit_holds_back(test_broker):
+    broker, clock = test_broker
+    app = App(MemoryBroker())
+    sizes = []
+
+    @app.handle(FAIR, size=10, wait=UNTIL_FULL, limited_by=[Limit("tenant", concurrency=2, per_key=True), ONE])
+    async def count(batch):
+        sizes.append(len(batch))
+
+    async def main():
+        async with app.testing(broker=broker) as test:
+            await app.publish_many(FAIR, range(5), key=lambda _: "tenant")
+            await test.finished()
+
+    trio.run(main, clock=clock)
+    assert sizes == [2, 2, 1]
+
+
+@pytest.mark.parametrize("is_apps_database", [True, False])
+async def test_an_app_on_a_tests_broker_does_not_reach_its_real_limits(is_apps_database, tmp_path):
+    real = SqlBroker(tmp_path / "real.db")
+    app = App(real if is_apps_database else MemoryBroker(), limits=real.limits("quota"))
+    app.handle(A, limited_by=ONE)(lambda _: None)
+    async with app.open(broker=SqlBroker(tmp_path / "test.db"), create=True) as runtime:
+        await app.publish(A, 1)
+        await runtime.wait_for("a", acked=1, within=PATIENCE)
+    assert not (tmp_path / "real.db").exists()
