@@ -1,6 +1,7 @@
 """The root of the actor tree: it opens the brokers, runs the subscriptions and times the drain.
 
-Cancellation ends the links first, then the delay timers, then the connections, within twice `close_timeout`.
+Cancellation ends the links first, then the delay timers and the shares of limits, then the connections, within twice
+`close_timeout`.
 """
 
 from __future__ import annotations

@@ -22,6 +22,13 @@ class Limit:
 
     A message that waits for a limit uses no attempt and no handler, and the wait does not count towards `within`.
 
+    Of a limit without keys, each job in each worker holds a share, which it renews in the database about four times a
+    second while it has work. Without that database, it starts nothing after a second, and its running calls go on. The
+    slots of a worker that is killed or cut off return after 30 seconds. If its calls are still running then, they
+    exceed the limit. During a deploy that changes a number, each worker applies its own.
+
+    A call in a thread keeps its slot until the thread ends, even after `within`.
+
     Raises:
         ValueError: The name or a number is invalid, or neither `concurrency` nor `rate` is given.
 
@@ -30,6 +37,7 @@ class Limit:
             underscores, hyphens, colons and full stops.
         concurrency: The most handler calls that run at once, or None. With `per_key`, each message of a batch counts.
         rate: The most messages that start in a second, evenly spaced, or None. For 30 a minute, pass `30 / 60`.
+            A batch starts together, and delays the next by its size.
         per_key: If False, all the jobs that name the limit share it. If True, it belongs to one job with `fair=True`,
             and applies to each `key` of that job's messages separately.
     """

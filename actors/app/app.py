@@ -208,6 +208,8 @@ class App(Generic[S]):
                 third parameter. `lease` is how long a delivery stays reserved without a renewal, in seconds or as a
                 `timedelta`. It is 30 seconds by default on a queue table. On Pub/Sub it is the ack deadline, which is
                 60 seconds by default and can be 10 to 600 whole seconds. It does not limit how long a handler runs.
+                `limited_by` is a `Limit` or a list of them, of which one may have `per_key=True`. They hold across all
+                workers, whereas `concurrency` and `rate` apply to each.
 
         Returns:
             The decorator.
@@ -215,7 +217,9 @@ class App(Generic[S]):
         Raises:
             TypeError: The handler's parameters or annotation do not fit the job, or an option is unknown.
             ValueError: The job has a handler already, an option is invalid, or the transport lacks one. `lease` is
-                also refused if the job's rows are claimed with locks, or its own `source` decides the lease.
+                also refused if the job's rows are claimed with locks, or its own `source` decides the lease. A limit is
+                refused if a different one has its name, if it has keys and the job is not `fair`, or if it has none
+                and the app has no database for it; see `limits` of `App`.
             RuntimeError: The app is open.
         """
         self._check_job(job)
@@ -574,6 +578,7 @@ class App(Generic[S]):
             broker: A broker to use in place of the app's, such as one on a test's database. If both are SQL
                 brokers, sources, dead letters, schedules, inboxes and `SqlBroker.transaction` move to it too. Any other
                 use of the app's broker raises an error. Pauses move in the same way, or else are not followed.
+                Limits without keys move too, or else hold only within this run.
             lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
             log_jobs: Whether to log a line for each delivery of each handler call, as `run --log-jobs` does. The lines
                 are INFO records of the logger `trio_settlement.jobs`, whatever the level of the root logger. They go
@@ -603,8 +608,11 @@ class App(Generic[S]):
 
         Every job is on the test's broker, even one that has a broker of its own. `publish` still refuses what the job's
         real broker would. Schedules, added subscriptions, pauses, `rate`, `breaker` and a handler's own `dead_letter`
-        are left out. Code that uses another broker of the app, its jobs or its pauses gets a `RuntimeError`, and so
-        does the test. Inboxes and `SqlBroker.transaction` move to the test's broker instead, if that is a SQL broker.
+        are left out. Code that uses another broker of the app, its jobs, pauses or limits gets a `RuntimeError`, and
+        so does the test. Inboxes and `SqlBroker.transaction` move to the test's broker instead, if it is a SQL broker.
+
+        The concurrency of each `Limit` is enforced, but its rate and `slow_down=` make nothing wait. The test keeps
+        limits without keys to itself, so it does not use the database of the app's `limits`.
 
         In memory, `lease` is left out too, the order of a key is not kept across retries, and `links.sql.insert`
         refuses the app's jobs. On a database, missing tables are created. `insert` writes through your own connection,

@@ -31,7 +31,7 @@ __all__ = ["LimitedBacklog"]
 
 EARLY: Final = 0.04
 """How many seconds before its turn a message is claimed. It is less than any link allows for `Received.start_by`."""
-EMPTY_AFTER: Final = 0.15
+EMPTY_AFTER: Final = 0.08
 """The seconds after which a link that has received nothing is taken to have an empty queue."""
 RECENT: Final = 0.25
 """The link may receive as many messages ahead as the job has started in this many seconds."""

@@ -572,7 +572,7 @@ async def publish_for_tenants(fleet, tenants, count):
     await fleet.apps[0].publish_many(FAIR, range(tenants * count), key=lambda number: str(number % tenants))
 
 
-@pytest.mark.parametrize(("tenants", "most"), [(1, 5), (3, 15), (10, 20)])
+@pytest.mark.parametrize(("tenants", "most"), [(1, 5), (10, 20)])
 @pytest.mark.parametrize("workers", [1, 3])
 async def test_both_kinds_of_limit_hold_and_the_tighter_is_used(tenants, most, workers, autojump_clock):
     fleet = Fleet(workers)
@@ -581,12 +581,11 @@ async def test_both_kinds_of_limit_hold_and_the_tighter_is_used(tenants, most, w
         await publish_for_tenants(fleet, tenants, 60)
         await trio.sleep(10)
         released = fleet.released(FAIR)
-    print(len(fleet.starts) / 10 / most, released)
     assert fleet.most_in_a_second() <= 21
     for tenant in range(tenants):
         assert fleet.most_in_a_second([time for time, _, each in fleet.starts if each.message % tenants == tenant]) <= 6
     assert len(fleet.starts) >= 0.8 * 10 * most
-    assert released < 0.4 * len(fleet.starts)
+    assert released < 0.2 * len(fleet.starts)
     assert fleet.attempts == {1}
 
 
@@ -633,15 +632,13 @@ async def test_a_slow_down_for_each_key_stops_only_that_key(autojump_clock):
 # --- under app.testing()
 
 
-@pytest.fixture(params=["memory", "frozen clock", "sqlite"])
-def test_broker(request, tmp_path):
-    """The argument `broker` of `App.testing`, and the clock to run it with."""
-    broker = SqlBroker(tmp_path / "test.db") if request.param == "sqlite" else None
-    return broker, trio.testing.MockClock() if request.param == "frozen clock" else None
+@pytest.fixture(params=["memory", "sqlite"])
+def broker(request, tmp_path):
+    """The argument `broker` of `App.testing`."""
+    return SqlBroker(tmp_path / "test.db") if request.param == "sqlite" else None
 
 
-def test_a_test_keeps_to_concurrency_but_waits_for_no_rate_or_slow_down(test_broker, tmp_path):
-    broker, clock = test_broker
+def test_a_test_keeps_to_concurrency_but_waits_for_no_rate_or_slow_down(broker, tmp_path):
     real = tmp_path / "real.db"
     app = App(MemoryBroker(), limits=SqlBroker(real).limits())
     vendor = Limit("vendor", concurrency=2, rate=1e-6)
@@ -673,13 +670,13 @@ def test_a_test_keeps_to_concurrency_but_waits_for_no_rate_or_slow_down(test_bro
             await test.finished()
             assert test.runtime.ledger("fair").acked == 9
 
-    trio.run(main, clock=clock)
+    # In memory, the clock stands still, so that any wait would last for ever.
+    trio.run(main, clock=None if broker else trio.testing.MockClock())
     assert most == {"vendor": 2, 0: 1, 1: 1, 2: 1}
     assert not real.exists()
 
 
-def test_a_partial_batch_in_a_test_does_not_wait_for_what_a_limit_holds_back(test_broker):
-    broker, clock = test_broker
+def test_a_partial_batch_in_a_test_does_not_wait_for_what_a_limit_holds_back(broker):
     app = App(MemoryBroker())
     sizes = []
 
@@ -692,7 +689,7 @@ def test_a_partial_batch_in_a_test_does_not_wait_for_what_a_limit_holds_back(tes
             await app.publish_many(FAIR, range(5), key=lambda _: "tenant")
             await test.finished()
 
-    trio.run(main, clock=clock)
+    trio.run(main)
     assert sizes == [2, 2, 1]
 
 

@@ -19,7 +19,7 @@ import pytest
 import trio
 import trio.testing
 
-from actors import App, Instrument, Job
+from actors import App, Instrument, Job, Limit
 from actors.errors import LinkGaveUp
 from actors.events import HandlerRaised
 from links.memory import MemoryBroker
@@ -330,6 +330,18 @@ async def obeys_that_table():
         assert runtime.statistics()["numbers"].paused
 
 
+@row("App.limits")
+@in_real_time
+async def keeps_the_limits_there():
+    app = App(MemoryBroker(), limits=SqlBroker(DATABASE).limits("quota"))
+    calls = Calls(app, NUMBERS, limited_by=Limit("vendor", concurrency=1))
+    async with app.open(create=True):
+        await app.publish(NUMBERS, 1)
+        await until(lambda: calls.messages)
+    assert DATABASE.exists()
+    assert execute("SELECT name FROM quota") == [("vendor",)]
+
+
 # --- Job
 
 
@@ -398,6 +410,17 @@ async def holds_a_key_back_during_a_retry():
             await app.publish(job, entry, key=entry[0])
         await until(lambda: "b1" in calls.messages)
     assert calls.messages == ["a1", "b1"]
+
+
+@row("Job.fair")
+async def lets_keys_take_turns():
+    job = Job("entries", str, fair=True)
+    app = App(MemoryBroker())
+    calls = Calls(app, job)
+    async with app.open(consume=False):
+        await app.publish_many(job, ["a1", "a2", "a3", "a4", "b1"], key=lambda entry: entry[0])
+    await run_with(app)
+    assert calls.messages[-1] != "b1"
 
 
 @row("Job.table")
@@ -492,6 +515,14 @@ async def spaces_the_calls(**variant):
     calls = Calls(app, NUMBERS, rate=0.25, **variant)
     await run_with(app, 1, 2, 3)
     assert calls.starts == [0, 4, 8]
+
+
+@row("handle.limited_by", variants=SINGLY_AND_IN_BATCHES)
+async def keeps_to_the_limit(**variant):
+    app = App(MemoryBroker())
+    calls = Calls(app, NUMBERS, take_ten_seconds, concurrency=3, limited_by=Limit("vendor", concurrency=2), **variant)
+    await run_with(app, 1, 2, 3)
+    assert calls.starts == [0, 0, 10]
 
 
 @row("handle.middleware", variants=SINGLY_AND_IN_BATCHES)

@@ -25,6 +25,7 @@ from settlement.shares import EXPIRY, LimitUse, Request, State, decode, encode, 
 
 _COLUMNS: Final = (LIMIT_NAME, LIMIT_VERSION, LIMIT_KEEP_UNTIL, LIMIT_STATE)
 _TRIES_WITHOUT_LOCK: Final = 3
+_TRIES_WITH_LOCK: Final = 3
 _KEPT_LONGER: Final = 120 * EXPIRY
 """The seconds for which a row outlives its state's last time. After an outage, expired shares still matter."""
 _TIDIED_AT_ONCE: Final = 1000
@@ -97,7 +98,7 @@ class LimitRows(OwnTable):
         for _ in range(_TRIES_WITHOUT_LOCK):
             if (renewal := await attempt(lock="")) is not None:
                 return renewal
-        for _ in range(_TRIES_WITHOUT_LOCK):  # A row that does not exist cannot be locked.
+        for _ in range(_TRIES_WITH_LOCK):  # A row that does not exist cannot be locked.
             async with session.atomic():
                 renewal = await attempt(lock=schema.for_update)
             if renewal is not None:

@@ -31,6 +31,7 @@ DEFINITIONS = [
     SEEN,
     RECORDS,
     SqlBroker("sqlite:///never-opened.db").pauses(),
+    SqlBroker("sqlite:///never-opened.db").limits(),
     OutboxTable("bare_outbox", id="id", name="name", payload="payload", sent_at="sent_at"),
     Table.standard("plain"),
     Table.standard("keyed", unique_key=True, priority=True, id_type="uuid"),

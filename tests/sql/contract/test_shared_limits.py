@@ -1,0 +1,175 @@
+"""The tables of limits on every database, and what a worker does when it cannot use them."""
+
+# ruff: noqa: S608 -- the SQL is built from the test's own values
+
+import time
+
+import pytest
+import trio
+
+from actors import App, Job, Limit
+from actors.events import Disconnected
+from links.errors import LinkRefused
+from links.memory import MemoryBroker
+from links.runtime import store_behind
+from links.sql import SqlBroker
+from settlement import RetryAfter
+from settlement.shares import LimitUse, Request, Wish
+from tests.sql.contract.test_pauses import invoke
+from tests.support.own_tables import everywhere
+from tests.support.sql_databases import dialect_of, run_script
+from tests.support.waiting import PATIENCE, until
+
+pytestmark = pytest.mark.slow
+
+CALLS = Job("calls", int)
+VENDOR = Limit("vendor", concurrency=3)
+
+
+def worker(database, handler=lambda _: None, *, broker=None, **options):
+    app = App(database, **options) if broker is None else App(broker, limits=database.limits(), **options)
+    app.handle(CALLS, concurrency=4, limited_by=VENDOR)(handler)
+    return app
+
+
+async def use_of(site):
+    return (await store_behind(site.broker().limits()).use()).get(VENDOR.name, LimitUse())
+
+
+@everywhere
+async def test_three_workers_keep_to_a_limit_and_give_their_slots_back(site):
+    running = []
+    seen = []
+    may_end = trio.Event()
+
+    async def call(delivery):
+        running.append(delivery)
+        seen.append((len(running), delivery.attempt))
+        await may_end.wait()
+        await trio.sleep(0.01)
+        running.remove(delivery)
+
+    async def is_contested():
+        use = await use_of(site)
+        return len(running) == use.held == 3 and use.waiting
+
+    apps = [worker(site.broker(), call) for _ in range(3)]
+    async with apps[0].open(create=True), apps[1].open(), apps[2].open():
+        await apps[0].publish_many(CALLS, range(30))
+        await until(is_contested)
+        may_end.set()
+        await until(lambda: len(seen) == 30)
+    assert max(seen) == (3, 1)
+    assert await use_of(site) == LimitUse()
+
+
+@everywhere
+@pytest.mark.parametrize("has_lost_often", [False, True])
+async def test_of_simultaneous_renewals_none_is_lost(site, has_lost_often, monkeypatch):
+    if has_lost_often:
+        monkeypatch.setattr("links.sql.admin.limit_rows._TRIES_WITHOUT_LOCK", 0)
+    await site.broker().create(site.broker().limits())
+
+    async def renew(process):
+        broker = site.broker()
+        async with broker.connect():
+            for job in range(5):
+                wishes = {f"{process}/{job}": Wish(in_use=1)}
+                await store_behind(broker.limits()).renew(VENDOR, Request(wishes))
+
+    async with trio.open_nursery() as nursery:
+        for process in range(3):
+            nursery.start_soon(renew, process)
+    assert (await use_of(site)).held == 15
+
+
+@everywhere
+async def test_a_slow_down_is_stored_by_the_databases_clock_and_only_unused_limits_are_deleted(site):
+    app = worker(site.broker(), lambda _: RetryAfter(7200, slow_down=VENDOR))
+    async with app.open(create=True) as runtime:
+        await app.publish(CALLS, 1)
+        await runtime.wait_for("calls", delayed=1, within=PATIENCE)
+    assert (await use_of(site)).slow_down == pytest.approx(7200, abs=PATIENCE)
+    assert site.run("SELECT keep_until FROM job_limits")[0][0] == pytest.approx(time.time() + 10_800, abs=2 * PATIENCE)
+
+    site.run(f"INSERT INTO job_limits VALUES ('removed', 1, {time.time() - 3600}, 'anything')")
+    async with app.open():
+        assert site.run("SELECT name FROM job_limits") == [("vendor",)]
+
+
+@everywhere
+async def test_a_missing_or_unsuitable_table_refuses_the_start(site):
+    async def refused(reason):
+        with pytest.raises(LinkRefused, match=reason):
+            async with worker(site.broker(), broker=MemoryBroker()).open():
+                pass
+
+    await refused("'job_limits'.*no such table.*trio-settlement create")
+    site.run("CREATE TABLE job_limits (name varchar(50))")
+    await refused("pass a different name to limits")
+
+
+@everywhere
+async def test_a_job_waits_and_is_degraded_while_the_table_is_gone_or_damaged(site):
+    run_script(site.backend, site.broker().limits().ddl(dialect_of(site.backend)))
+    app = worker(site.broker(), broker=MemoryBroker())
+    async with app.open() as runtime:
+        await site.backend.alter("ALTER TABLE job_limits RENAME TO moved")
+        await app.publish(CALLS, 1)
+        await until(lambda: "no such table" in str(runtime.health().problems))
+        site.run("INSERT INTO moved VALUES ('vendor', 1, 0, 'nonsense')")
+        await site.backend.alter("ALTER TABLE moved RENAME TO job_limits")
+        await until(lambda: "delete its row" in str(runtime.health().problems))
+        assert runtime.ledger("calls").in_flight == 1
+        site.run("DELETE FROM job_limits")
+        await runtime.wait_for("calls", acked=1, within=PATIENCE)
+        assert not runtime.health().degraded
+
+
+@pytest.mark.sqlite
+async def test_an_outage_of_the_limits_database_never_stops_the_runtime(tmp_path):
+    folder = tmp_path / "limits"
+    folder.mkdir()
+    events = []
+    app = worker(SqlBroker(folder / "a.db"), broker=MemoryBroker(), outage_timeout=0.01, observers=[events.append])
+    async with app.open(create=True) as runtime:
+        folder.rename(tmp_path / "away")
+        await app.publish(CALLS, 1)
+        await until(lambda: sum(isinstance(each, Disconnected) for each in events) >= 2)
+        await until(lambda: "limit 'vendor'" in str(runtime.statistics()["calls"].degraded))
+        assert runtime.health().live
+        (tmp_path / "away").rename(folder)
+        await runtime.wait_for("calls", acked=1, within=PATIENCE)
+
+
+@pytest.mark.sqlite
+def test_the_commands_cover_the_tables_only_if_a_handler_has_a_limit(tmp_path, monkeypatch):
+    database = SqlBroker(tmp_path / "a.db")
+    plain = App(database, limits=database.limits())
+    plain.handle(CALLS)(lambda _: None)
+    assert "job_limits" not in invoke(plain, "create", monkeypatch).output
+    assert invoke(plain, "check", monkeypatch).exit_code == 0
+
+    app = worker(database)
+    assert "table 'job_limits': there is no such table" in invoke(app, "check", monkeypatch).output
+    assert "CREATE TABLE IF NOT EXISTS job_limits_keys" in invoke(app, "create --dry-run", monkeypatch).output
+    assert invoke(app, "create", monkeypatch).exit_code == 0
+    assert invoke(app, "check", monkeypatch).exit_code == 0
+
+
+@pytest.mark.sqlite
+async def test_the_table_of_keys_is_made_beside_the_job_with_the_apps_name_for_it(tmp_path):
+    database = SqlBroker(tmp_path / "jobs.db")
+    app = App(MemoryBroker(), limits=SqlBroker(tmp_path / "limits.db").limits("quota"))
+    job = Job("fair", int, fair=True, broker=database)
+    app.handle(job, limited_by=Limit("tenant", rate=5, per_key=True))(lambda _: None)
+    async with app.open(create=True), database.transaction() as connection:
+        await connection.execute("SELECT next_at FROM quota_keys")
+    assert not (tmp_path / "limits.db").exists()
+
+
+@pytest.mark.amqp
+def test_an_app_on_another_broker_needs_a_database_for_its_limits():
+    app = App(pytest.importorskip("links.amqp").AmqpBroker("amqp://never-opened.invalid"))
+    with pytest.raises(ValueError, match=r"limit 'vendor'.*App\(broker, limits=database.limits\(\)\)"):
+        app.handle(CALLS, limited_by=VENDOR)(lambda _: None)
