@@ -96,8 +96,7 @@ class LimitedBacklog(Backlog):
         if self.first is None or self.stopped:
             self._is_batch_due = False
             self._held_since = math.inf
-            # The keeper runs after this worker has parked, and so counts it as idle.
-            self._admission.ask(self._now())
+            self._admission.ask(self._now())  # A job that has run out of work may give its slots back.
             return None
         self._is_batch_due = True
         if not self.admits():
@@ -162,7 +161,7 @@ class LimitedBacklog(Backlog):
         return 0 if seconds < 0 else 1 + math.floor(seconds * self._rate / self._batch_size)
 
     def demand(self, now: float) -> Demand:
-        """Return what the job would start if its shares allowed that."""
+        """Return what the job would start if its shares allowed that. Stop expecting work if the queue is empty."""
         size = self._batch_size
         waiting = len(self._ready)
         if now - self._receiving_since > EMPTY_AFTER:

@@ -6,6 +6,7 @@ import logging
 import threading
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import pairwise
 
 import pytest
 import trio
@@ -177,7 +178,7 @@ async def test_a_rate_counts_the_messages_of_a_batch_and_concurrency_its_calls(a
     calls = sorted(Counter(fleet.times()).items())
     assert fleet.peak["both"] == 2
     assert max(size for _, size in calls) == 10
-    assert all(later - time >= size / 10 - 0.08 for (time, size), (later, _) in zip(calls, calls[1:], strict=False))
+    assert all(later - time >= size / 10 - 0.08 for (time, size), (later, _) in pairwise(calls))
 
 
 async def test_a_batch_that_is_filling_holds_no_slot(autojump_clock):

@@ -1,5 +1,7 @@
 """The laws of `settlement.shares`, in seeded histories of processes that come, go, die and lose their answers."""
 
+# ruff: noqa: S311 -- the histories are seeded
+
 import json
 import math
 from random import Random
