@@ -40,7 +40,11 @@ _LEAD_DECAY: Final = 0.8
 
 @attrs.frozen
 class StoreCheck:
-    """The part of start-up that concerns a store of limits."""
+    """The part of start-up that concerns a store of limits.
+
+    Attributes:
+        store: The store.
+    """
 
     store: LimitStore
 
