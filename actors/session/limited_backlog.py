@@ -42,9 +42,12 @@ class LimitedBacklog(Backlog):
 
     def __init__(self, services: Services, in_flight: InFlight, size: int, keys: SerialKeys | None) -> None:
         super().__init__(spreads=False, throttle=services.throttle, batch_size=size, keys=keys)
+        self._max_waking = 1  # A second worker would usually find the limit full.
         self._admission = services.admission
         self._drain = services.drain
         self._rate = services.subscription.rate
+        rates = [self._rate, *(share.limit.rate for share in services.admission.shares)]
+        self._depends_on_time = any(rates) or services.admission.has_deadlines
         self._still_open = in_flight.open
         self._capacity = in_flight.capacity
         self._now = in_flight.capacity.now
@@ -253,6 +256,8 @@ class LimitedBacklog(Backlog):
 
     def _set_timer(self, now: float) -> None:
         """Have `wake` called when the passing of time alone next changes anything."""
+        if not self._depends_on_time:
+            return
         turns = [self._throttle.next_start, *(share.next_turn for share in self._admission.shares)]
         if self._admission.has_deadlines or self._admission.expects_work:
             turns += [turn - EARLY / 2 for turn in turns]
