@@ -101,17 +101,18 @@ class Fleet:
 
 @pytest.fixture
 def renewals(monkeypatch):
-    """The requests that have reached the store. While `renewals.error` is set, they fail."""
+    """The requests that have reached the store. While `error` is set, those for the job `failing` fail."""
 
     class Renewals(list):
         error = None
+        failing = "a"
 
     seen = Renewals()
     original = LocalLimitStore.renew
 
     async def renew(store, limit, request):
         seen.append(request)
-        if seen.error is not None:
+        if seen.error is not None and any(holder.endswith(f"/{seen.failing}") for holder in request.wishes):
             await trio.lowlevel.checkpoint()
             raise seen.error
         return await original(store, limit, request)
@@ -370,6 +371,7 @@ async def test_the_suspect_of_a_crash_waits_for_the_limit(autojump_clock):
     await fleet.run(EXPIRY + 5)
     assert [delivery.attempt for _, _, delivery in fleet.starts] == [1, 2]
     assert fleet.times()[1] >= EXPIRY
+    assert fleet.released(A) == 0
 
 
 # --- ends and outages
@@ -405,6 +407,8 @@ async def test_nothing_starts_or_fails_while_the_store_is_down(renewals, autojum
         await trio.sleep(2 * EXPIRY)
         assert fleet.times(after=3) == []
         assert all("on fire" in str(runtime.health().problems) for runtime in fleet.runtimes)
+        renewals.failing = "b"  # The worker with the long call is the last to get through.
+        await trio.sleep(2)
         renewals.error = None
         await trio.sleep(20)
         assert not any(runtime.health().degraded for runtime in fleet.runtimes)
