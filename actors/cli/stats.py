@@ -13,15 +13,19 @@ import click
 import trio
 
 from actors.admin import DeadLetters, depth
-from actors.admin.queues import reaching
+from actors.admin.queues import reaching, responding
 from actors.app.inventory import Inventory
 from actors.cli.application import Application, inventory_of, with_application
 from actors.cli.terminal import BROKER, Terminal
+from actors.monitoring.limits import LimitReport, limit_reports, read_keys_use
 from actors.subscription import AnySubscription
 from actors.supervision.pause_follower import PauseTable
 from links.abc import Broker, Depth
 from links.errors import LinkError
+from links.key_use import KeysUse
+from links.limit_store import LimitStore
 from settlement.groups import leaves
+from settlement.shares import LimitUse
 
 STALLED_AFTER: Final = 2.0
 """The seconds without a new result after which the finished rows are shown, ahead of the others."""
@@ -31,6 +35,7 @@ _COUNTS_PER_BROKER: Final = 8
 On AMQP each count takes a session, and on Artemis a temporary queue too. Brokers limit both.
 """
 _HEADINGS: Final = ("Subscription", "Ready", "Delayed", "In flight", "Oldest", "Dead")
+_LIMIT_HEADINGS: Final = ("Subscription", "Limit", "Holds back", "Use")
 
 
 @click.command()
@@ -40,6 +45,8 @@ def stats(terminal: Terminal, application: Application) -> int:
 
     This covers every job that the app knows, and says which are paused or have no handler in it. A dash means that the
     broker does not report the figure. A queue that is slow to count is shown after the others.
+
+    If jobs have limits, a second table says how full each is, and whether it holds back messages of that job.
     """
     survey = _Survey(terminal, inventory_of(application))
     trio.run(survey.run)
@@ -59,6 +66,10 @@ class _Row:
     paused: bool | None = None
     paused_at: datetime | None = None
     error: str | None = None
+    keys: KeysUse | None = None
+    keys_error: str | None = None
+    limits: Sequence[LimitReport] = ()
+    """Its limits, as far as they were known when the row was shown."""
     finished: bool = False
     shown: bool = False
 
@@ -67,6 +78,7 @@ class _Row:
         return self.subscription.name
 
     def as_json(self) -> dict[str, Any]:
+        limits = {"limits": [each.as_json() for each in self.limits]} if self.limits else {}
         return {
             "subscription": self.name,
             **attrs.asdict(self.depth),
@@ -76,6 +88,7 @@ class _Row:
             "has_handler": self.has_handler,
             "paused": self.paused,
             "paused_at": None if self.paused_at is None else self.paused_at.isoformat(),
+            **limits,
         }
 
     def cells(self) -> list[object]:
@@ -102,14 +115,18 @@ class _Survey:
         self._pauses: Mapping[str, datetime | None] | None = {} if self._table is None else None
         """The time since which each paused job has been paused, by name. None until the table of pauses is read."""
         self._pauses_error: str | None = None
+        self._store = inventory.limits
+        self._shared: Mapping[str, LimitUse] | None = {} if self._store is None else None
+        """How full the limits without keys are. None until the table of limits is read."""
+        self._shared_error: str | None = None
         self._waiting = trio.CancelScope()
         """The scope at whose deadline the finished rows are shown. Each new result postpones that deadline."""
 
     @property
     def errors(self) -> list[str]:
         errors = [f"{row.name}: {row.error}" for row in self._rows if row.error]
-        if self._pauses_error is not None:
-            errors.append(self._pauses_error)
+        errors += [f"{row.name}: {row.keys_error}" for row in self._rows if row.keys_error]
+        errors += filter(None, (self._pauses_error, self._shared_error))
         return errors
 
     async def run(self) -> None:
@@ -123,8 +140,11 @@ class _Survey:
                     counting.start_soon(self._count_on_one_broker, rows)
                 if self._table is not None:
                     counting.start_soon(self._read_pauses, self._table)
+                if self._store is not None:
+                    counting.start_soon(self._read_shared_limits, self._store)
             showing.cancel_scope.cancel()
         self._show_finished()
+        self._show_limits()
         self._note_other_pauses()
 
     async def _read_pauses(self, table: PauseTable) -> None:
@@ -132,6 +152,12 @@ class _Survey:
             self._pauses = await table.paused()
         except* LinkError as errors:
             self._pauses_error = f"it is not known which jobs are paused: {leaves(errors)[0]}"
+
+    async def _read_shared_limits(self, store: LimitStore) -> None:
+        try:
+            self._shared = await store.use()
+        except* LinkError as errors:
+            self._shared_error = f"it is not known how full the limits without keys are: {leaves(errors)[0]}"
 
     async def _count_on_one_broker(self, rows: Sequence[_Row]) -> None:
         limiter = trio.CapacityLimiter(_COUNTS_PER_BROKER)
@@ -152,7 +178,16 @@ class _Survey:
                 await self._count_dead_letters(row)
             except LinkError as error:
                 row.error = str(error)
+            if row.error is None or row.depth != Depth():  # Otherwise this would only repeat the error.
+                await self._read_keys(row)
         self._finish(row)
+
+    async def _read_keys(self, row: _Row) -> None:
+        try:
+            with responding(row.subscription.source.broker):
+                row.keys = await read_keys_use(row.subscription)
+        except LinkError as error:
+            row.keys_error = f"it is not known how full its limit for each key is: {error}"
 
     async def _count_dead_letters(self, row: _Row) -> None:
         try:
@@ -177,6 +212,8 @@ class _Survey:
             awaited = [row.name for row in self._rows if not row.finished]
             if self._pauses is None and self._pauses_error is None:
                 awaited.append("the table of pauses")
+            if self._shared is None and self._shared_error is None:
+                awaited.append("the table of limits")
             if awaited:
                 self._terminal.note("info", f"still waiting for {', '.join(awaited)}, which may be large or locked")
 
@@ -184,6 +221,7 @@ class _Survey:
         rows = [row for row in self._rows if row.finished and not row.shown]
         for row in rows:
             row.shown = True
+            row.limits = limit_reports(row.subscription, self._shared, row.keys)
             if self._pauses is not None:
                 row.paused = row.name in self._pauses
                 row.paused_at = self._pauses.get(row.name)
@@ -194,6 +232,21 @@ class _Survey:
             self._terminal.table([*_HEADINGS, "Notes"], ([*row.cells(), row.notes()] for row in rows))
         elif rows:
             self._terminal.table(_HEADINGS, (row.cells() for row in rows))
+
+    def _show_limits(self) -> None:
+        """Show the table of limits. In JSON, the rows have the limits, so only note those that were read too late."""
+        lines: list[list[object]] = []
+        for row in self._rows:
+            for report in limit_reports(row.subscription, self._shared, row.keys):
+                name = report.limit.name
+                holds_back = {True: "yes", False: "no", None: None}[report.holds_back]
+                lines.append([row.name, name, holds_back, report.summary])
+                if self._terminal.as_json and report not in row.limits:
+                    text = f"{row.name}: limit {name}: {report.summary}"
+                    self._terminal.note("info", text, subscription=row.name, limit=report.as_json())
+        if lines and not self._terminal.as_json:
+            self._terminal.line("")
+            self._terminal.table(_LIMIT_HEADINGS, lines)
 
     def _note_other_pauses(self) -> None:
         """Name the pauses that no row has shown, because they were read too late or belong to no known job."""

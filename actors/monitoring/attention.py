@@ -10,7 +10,7 @@ from typing import Final, Literal
 import attrs
 
 from actors.monitoring.history import Reading
-from actors.monitoring.sampler import Sample
+from actors.monitoring.sampler import LimitsSample, Sample
 from actors.reporting.health import Problem, RunningCall, Statistics
 from actors.session.progress import OPERATION as PROGRESS
 from links.runtime import LINK
@@ -41,6 +41,7 @@ class JobFacts:
         stuck_after: The seconds after which a call counts as stuck, or None for never.
         listable: Whether the `jobs` commands work on its queue.
         calls: Its longest running calls, oldest first.
+        limits: The latest reading of its limits.
     """
 
     name: str
@@ -51,6 +52,7 @@ class JobFacts:
     stuck_after: float | None
     listable: bool
     calls: Sequence[RunningCall] = ()
+    limits: LimitsSample = LimitsSample()
 
 
 @attrs.frozen
@@ -187,6 +189,11 @@ def _backlog(job: JobFacts, app: str) -> Concern | None:
         evidence += " This worker does not consume it, so check that another one does."
     elif job.statistics.paused:
         evidence += " The job is paused."
+    holding_back = [each for each in job.limits.reports if each.holds_back]
+    if holding_back:
+        evidence += "".join(f" Limit {each.limit.name} holds it back: {each.summary}." for each in holding_back)
+        advice = "More workers do not raise a limit. See its present use:"
+        return Concern("backlog", [job.name], summary, evidence, advice, _command("stats", app))
     if not job.listable:
         return Concern("backlog", [job.name], summary, evidence, "Count it again:", _command("stats", app))
     command = _command("jobs list", app, "-s", job.name, "--state", "ready")

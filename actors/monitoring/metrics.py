@@ -11,9 +11,9 @@ from typing import TypeAlias
 import trio
 
 from actors import Statistics
-from actors.monitoring.sampler import INTERVAL, Sampler, check_interval
+from actors.monitoring.sampler import INTERVAL, Sampler, check_interval, monitored
 from actors.runtime import Instrument, Runtime, running_schedules, unconsumed
-from actors.subscription import AnyHandler, AnySubscription
+from actors.subscription import AnyHandler, AnySubscription, limiting_of
 from actors.supervision.scheduler import RunningSchedule
 from links.extras import missing_extra
 from settlement.ledger import FinalStatus
@@ -59,6 +59,9 @@ _FAMILIES = {
     "queue_sample_age_seconds": ("gauge", "Time since the queue was counted."),
     "dead_letters": ("gauge", "Messages at the dead-letter destination, of any origin."),
     "dead_letters_sample_age_seconds": ("gauge", "Time since the dead letters were counted."),
+    "limit_holds_back": ("gauge", "1 if a message of the job waits for the limit."),
+    "limit_slots_used_ratio": ("gauge", "The fraction of the limit's slots that all workers, or the fullest key, use."),
+    "limit_wait_seconds": ("gauge", "What is left of the limit's slow-down, or the longest that a key has to wait."),
 }
 """The Prometheus type and help text of each metric, by its name without the prefix."""
 
@@ -97,7 +100,12 @@ class Metrics(Instrument, Collector):
     * `queue_ready`, `queue_delayed`, `queue_in_flight` and `queue_oldest_age_seconds` describe the queue, for all
       consumers together. `dead_letters` counts the messages at the dead-letter destination, including those of other
       queues. `queue_sample_age_seconds` and `dead_letters_sample_age_seconds` are the times since those counts.
-      A job of the app that this process does not consume has only these series.
+    * `limit_holds_back`, `limit_slots_used_ratio` and `limit_wait_seconds` have the further label `limit`, and describe
+      each `Limit` of a job, for all workers together. They say whether a message of the job waits for it, which
+      fraction of its concurrency is used, and how much is left of a slow-down. With `per_key`, the last two are for the
+      fullest key, and for the key that has to wait longest because of the rate or a slow-down.
+
+    A job of the app that this process does not consume has only the series of its queue, dead letters and limits.
 
     A scrape only reads the latest count. Counts become less frequent while they are slow or fail, which does not affect
     health. A figure that cannot be counted has no series, and is never shown as 0.
@@ -127,6 +135,7 @@ class Metrics(Instrument, Collector):
         self._schedules: dict[str, RunningSchedule] = {}
         self._runtimes: dict[str, tuple[Runtime, Sampler]] = {}
         self._unconsumed: dict[str, Sampler] = {}
+        self._limited: dict[str, tuple[AnySubscription, Sampler]] = {}
         self._registry = REGISTRY if registry is None else registry
         self._registry.register(self)
 
@@ -165,6 +174,7 @@ class Metrics(Instrument, Collector):
         """Count the queues of `runtime` from time to time. Cancellation: the counts become unknown."""
         sampler = Sampler.of(runtime)
         self._unconsumed.update({each.name: sampler for each in unconsumed(runtime)})
+        self._limited.update({each.name: (each, sampler) for each in monitored(runtime) if limiting_of(each).limits})
         await sampler.run(runtime)
 
     def render(self, accept: str = "") -> tuple[bytes, str]:
@@ -191,13 +201,17 @@ class Metrics(Instrument, Collector):
                 for key, _, _, value in _counts(name, sampler):
                     families[key].add_sample(families[key].name, {"subscription": name}, value)
 
+        for name, (subscription, sampler) in self._limited.copy().items():
+            for key, _, labels, value in _limits(subscription, sampler):
+                families[key].add_sample(families[key].name, {"subscription": name, **labels}, value)
+
         degraded = families["schedule_degraded"]
         skipped = families["schedule_ticks_skipped"]
         for name, running in self._schedules.copy().items():
             degraded.add_sample(degraded.name, {"schedule": name}, int(running.problem is not None))
             for reason, count in running.skipped.items():
                 skipped.add_sample(f"{skipped.name}_total", {"schedule": name, "reason": reason}, count)
-        return list(families.values())
+        return [family for key, family in families.items() if self._limited or not key.startswith("limit_")]
 
     def _samples(self, name: str, runtime: Runtime, statistics: Statistics) -> Iterator[_Sample]:
         ledger = runtime.ledger(name)
@@ -225,6 +239,19 @@ class Metrics(Instrument, Collector):
         yield "degraded", "", {}, len(statistics.degraded)
         yield "state", "", {"state": statistics.state.value, "reason": statistics.reason or ""}, 1
         yield "oldest_handler_seconds", "", {}, statistics.oldest_handler or 0
+
+
+def _limits(subscription: AnySubscription, sampler: Sampler) -> Iterator[_Sample]:
+    """Yield the samples for a subscription's limits. An unknown figure has no series."""
+    for report in sampler.limits(subscription).reports:
+        figures = {
+            "limit_holds_back": report.holds_back,
+            "limit_slots_used_ratio": report.fullness,
+            "limit_wait_seconds": report.wait,
+        }
+        for key, value in figures.items():
+            if value is not None:
+                yield key, "", {"limit": report.limit.name}, float(value)
 
 
 def _counts(name: str, sampler: Sampler) -> list[_Sample]:

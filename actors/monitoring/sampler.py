@@ -1,4 +1,4 @@
-"""Counts the messages in a runtime's queues and dead-letter destinations, at a bounded cost.
+"""Counts the messages in a runtime's queues and dead-letter destinations, and reads its limits, at a bounded cost.
 
 It uses only connections that the runtime has open, and receives no message. One count runs at a time.
 """
@@ -7,18 +7,22 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable
-from typing import Final, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from enum import IntEnum
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import trio
 
+from actors.monitoring.limits import LimitReport, limit_reports, read_keys_use
 from actors.monitoring.pace import TIMEOUT, CountPacer
 from actors.runtime import Runtime, unconsumed
-from actors.subscription import AnySubscription
+from actors.subscription import AnySubscription, limiting_of
 from links.abc import Broker, ConnectionState, Depth, Publisher, log, log_fields
+from links.key_use import KeysUse
 from links.runtime import connection_of
 from settlement.outcomes import Duration, seconds
+from settlement.shares import LimitUse
 
 INTERVAL: Final = 15.0
 """The default for the least seconds between two counts of a queue."""
@@ -36,11 +40,35 @@ class Sample(NamedTuple):
         return None if self.depth.ready is None else self.depth.ready + (self.depth.delayed or 0)
 
 
+class LimitsSample(NamedTuple):
+    """How full a job's limits were, and the seconds since the oldest of those readings, or None if there is none."""
+
+    reports: Sequence[LimitReport] = ()
+    age: float | None = None
+
+
+class _Kind(IntEnum):
+    """What is counted for a subscription. `SHARED` reads all the limits without keys, for the first job with one."""
+
+    QUEUE = 0
+    DEAD = 1
+    KEYS = 2
+    SHARED = 3
+
+
+_FAILURES: Final = {
+    _Kind.QUEUE: "count its queue",
+    _Kind.DEAD: "count its dead letters",
+    _Kind.KEYS: "read its limit for each key",
+    _Kind.SHARED: "read the table of limits",
+}
+
+
 class _Key(NamedTuple):
-    """Identifies what is counted: a subscription's queue or, with `dead`, its dead letters."""
+    """Identifies what is counted."""
 
     subscription: str
-    dead: bool
+    kind: _Kind
 
 
 class _NextCount(NamedTuple):
@@ -64,8 +92,22 @@ def monitored(runtime: Runtime) -> list[AnySubscription]:
     return list(by_name.values())
 
 
-def _table_of(subscription: AnySubscription) -> str:
-    """Name the table of a SQL queue, which the queues of other groups may share, or else the queue itself."""
+def _broker_of(kind: _Kind, subscription: AnySubscription) -> Broker:
+    """Return the broker whose connection a count uses."""
+    to = subscription.policy.dead_letter
+    store = limiting_of(subscription).store
+    if kind is _Kind.DEAD and isinstance(to, Publisher):
+        return to.broker
+    if kind is _Kind.SHARED and store is not None:
+        return store.broker
+    return subscription.source.broker
+
+
+def _table_of(kind: _Kind, subscription: AnySubscription) -> str:
+    """Name the table that a count reads, which the queues of other groups may share, or else the queue itself."""
+    store = limiting_of(subscription).store
+    if kind is _Kind.SHARED and store is not None:
+        return store.name
     table = getattr(subscription.source, "table", None)
     return getattr(table, "name", subscription.source.name)
 
@@ -76,8 +118,10 @@ class Sampler:
     def __init__(self) -> None:
         self.requested: list[float] = []
         """The values of `depth_interval`, in seconds, that instruments have set instead of the default."""
-        self._samples: dict[_Key, tuple[Depth, float]] = {}
-        """The latest count of each queue, and the time at which that count began."""
+        self._samples: dict[_Key, tuple[Any, float]] = {}
+        """The latest result of each count, and the time at which that count began."""
+        self._shared: _Key | None = None
+        """Identifies the reading of the limits without keys, if any job has one."""
         self._warned: set[Broker] = set()
         self._now: Callable[[], float] = float
         """Reads the runtime's clock from any thread. It returns 0.0 until `run` starts."""
@@ -98,11 +142,21 @@ class Sampler:
 
     def sample(self, subscription: str, *, dead: bool = False) -> Sample:
         """Return the latest count of a subscription's queue, or of its dead letters."""
-        found = self._samples.get(_Key(subscription, dead))
+        found = self._samples.get(_Key(subscription, _Kind.DEAD if dead else _Kind.QUEUE))
         if found is None:
             return Sample()
         depth, counted_at = found
         return Sample(depth, self._now() - counted_at)
+
+    def limits(self, subscription: AnySubscription) -> LimitsSample:
+        """Return the latest description of a subscription's limits."""
+        limiting = limiting_of(subscription)
+        if not limiting.limits:
+            return LimitsSample()
+        shared = self._samples.get(self._shared) if self._shared and limiting.store else None
+        keys = self._samples.get(_Key(subscription.name, _Kind.KEYS))
+        reports = limit_reports(subscription, shared[0] if shared else None, keys[0] if keys else None)
+        return LimitsSample(reports, max((self._now() - each[1] for each in (shared, keys) if each), default=None))
 
     async def run(self, runtime: Runtime) -> None:
         """Count the queues until the runtime drains, unless another task does. Cancellation: the counts are lost."""
@@ -121,8 +175,15 @@ class Sampler:
     async def _count_repeatedly(self, runtime: Runtime) -> None:
         subscriptions = {each.name: each for each in monitored(runtime)}
         pace = CountPacer(self.interval)
-        keys = [_Key(name, dead=False) for name in subscriptions]
-        keys += [_Key(name, dead=True) for name in subscriptions]
+        keys = [_Key(name, kind) for name in subscriptions for kind in (_Kind.QUEUE, _Kind.DEAD)]
+        for name, subscription in subscriptions.items():
+            limiting = limiting_of(subscription)
+            if limiting.key_store is not None:
+                keys.append(_Key(name, _Kind.KEYS))
+            if limiting.store is not None and self._shared is None:
+                self._shared = _Key(name, _Kind.SHARED)
+        if self._shared is not None:
+            keys.append(self._shared)
         upcoming = sorted(_NextCount(-math.inf, -math.inf, key) for key in keys)
         while upcoming:  # a runtime may have only schedules
             time, due, key = upcoming[0]
@@ -130,7 +191,7 @@ class Sampler:
             if runtime.draining:
                 return
             subscription = subscriptions[key.subscription]
-            table = _table_of(subscription)
+            table = _table_of(key.kind, subscription)
             start = trio.current_time()
             if start >= pace.earliest_for(table):
                 failed = await self._take(key, subscription)
@@ -140,23 +201,31 @@ class Sampler:
 
     async def _take(self, key: _Key, subscription: AnySubscription) -> bool:
         """Count a queue and store the result, or else forget its old one. Return whether a count was tried in vain."""
-        to = subscription.policy.dead_letter
         start = trio.current_time()
-        depth = Depth()
-        broker = to.broker if key.dead and isinstance(to, Publisher) else subscription.source.broker
+        result = None
+        broker = _broker_of(key.kind, subscription)
         if connection_of(broker).state is not ConnectionState.UP:
             self._samples.pop(key, None)
             return False
         try:
             with trio.fail_after(TIMEOUT):
-                depth = await self._count(subscription, dead=key.dead)
+                result = await self._read(key.kind, subscription)
         except Exception as error:  # noqa: BLE001 -- logged; monitoring must not stop the consumer
             self._warn(key, broker, error)
-        if depth == Depth():
+        if result is None:
             self._samples.pop(key, None)
             return True
-        self._samples[key] = depth, start
+        self._samples[key] = result, start
         return False
+
+    async def _read(self, kind: _Kind, subscription: AnySubscription) -> Depth | KeysUse | Mapping[str, LimitUse] | None:
+        if kind is _Kind.KEYS:
+            return await read_keys_use(subscription)
+        if kind is _Kind.SHARED:
+            store = limiting_of(subscription).store
+            return None if store is None else await store.use()
+        depth = await self._count(subscription, dead=kind is _Kind.DEAD)
+        return None if depth == Depth() else depth
 
     async def _count(self, subscription: AnySubscription, *, dead: bool) -> Depth:
         source = subscription.source
@@ -181,11 +250,11 @@ class Sampler:
             else:
                 cause = str(error) or repr(error)
             log.warning(
-                "%s: cannot count its %s (%s), so monitoring shows the figure as unknown. Consuming is not affected, "
+                "%s: cannot %s (%s), so monitoring shows the figure as unknown. Consuming is not affected, "
                 "and further failures on %s are not logged; `trio-settlement stats` shows them, and "
                 "depth_interval=None turns counting off",
                 key.subscription,
-                "dead letters" if key.dead else "queue",
+                _FAILURES[key.kind],
                 cause,
                 broker.name,
                 extra=log_fields(key.subscription),

@@ -29,7 +29,7 @@ STARTING = Health("starting", ready=False)
 
 def health_json(health: Health) -> dict[str, object]:
     """Return the response of `/live` and `/ready`."""
-    return {
+    answer: dict[str, object] = {
         "state": health.state,
         "live": health.live,
         "ready": health.ready,
@@ -37,6 +37,9 @@ def health_json(health: Health) -> dict[str, object]:
         # Without the cause, because a server's error can quote a message.
         "problems": [{"name": each.name, "operation": each.operation} for each in health.problems],
     }
+    if health.limited:
+        answer["limited"] = [{"name": name, "limit": limit} for name, limit in health.limited]
+    return answer
 
 
 def empty_status_json() -> dict[str, object]:
@@ -82,6 +85,7 @@ def status_json(history: History, reference: str | None) -> dict[str, object]:
             stuck_after=subscription.stuck_after,
             listable=_is_listable(subscription),
             calls=longest_calls(runtime, name) if name in statistics else (),
+            limits=sampler.limits(subscription),
         )
         jobs.append(job)
         queue = _queue(subscription, job)
@@ -114,7 +118,7 @@ def _is_listable(subscription: AnySubscription) -> bool:
 
 
 def _queue(subscription: AnySubscription, job: JobFacts) -> dict[str, object]:
-    return {
+    queue: dict[str, object] = {
         "subscription": job.name,
         "source": subscription.source.name,
         "depth": attrs.asdict(job.queue.depth),
@@ -122,6 +126,10 @@ def _queue(subscription: AnySubscription, job: JobFacts) -> dict[str, object]:
         "dead_letters": job.dead.stored,
         "dead_letters_sample_age": job.dead.age,
     }
+    if job.limits.reports:
+        queue["limits"] = [each.as_json() for each in job.limits.reports]
+        queue["limits_sample_age"] = job.limits.age
+    return queue
 
 
 def _consumer(subscription: AnySubscription, statistics: Statistics, ledger: Ledger) -> dict[str, object]:

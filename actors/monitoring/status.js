@@ -235,6 +235,34 @@ function drawJobs({ subscriptions, depth_interval: interval }, jobs) {
   update(byId("jobs"), [element("tr", "headings groups", ...titles), ...tableRows(columns, jobs)]);
 }
 
+// The limits
+
+function holdsBack(limit) {
+  if (limit.holds_back === null) return muted("unknown");
+  return limit.holds_back ? badge("holds work back", "warning") : muted("no work waits");
+}
+
+function limitsAge(jobs, interval) {
+  if (interval === null) return "Reading the limits is turned off";
+  const ages = jobs.map((job) => job.limits_sample_age ?? null).filter((age) => age !== null);
+  if (!ages.length) return "The limits could not be read yet";
+  return `For all workers, read up to ${duration(Math.ceil(Math.max(...ages)))} ago`;
+}
+
+function drawLimits({ depth_interval: interval }, jobs) {
+  const limits = jobs.flatMap((job) => (job.limits ?? []).map((limit) => ({ ...limit, job: job.subscription })));
+  const columns = [
+    { label: "Job", className: "name", content: (limit) => bold(limit.job) },
+    { label: "Limit", className: "limit", content: (limit) => breakable(limit.name) },
+    { label: "State", className: "state", content: holdsBack },
+    { label: "Use", className: "use", content: (limit) => limit.summary },
+  ];
+  byId("limits").parentElement.hidden = !limits.length;
+  if (!limits.length) return;
+  byId("limits-age").textContent = limitsAge(jobs, interval);
+  update(byId("limits"), tableRows(columns, limits));
+}
+
 // The running calls
 
 function callIds({ ids, deliveries }) {
@@ -393,6 +421,7 @@ async function refresh() {
   drawHeader(status);
   drawAttention(status, jobs);
   drawJobs(status, jobs);
+  drawLimits(status, jobs);
   drawCalls(status);
   drawActivity(status);
   drawSchedules(status);

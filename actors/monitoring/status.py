@@ -53,6 +53,7 @@ class StatusApp(Instrument):
     for `stuck_after`, backlogs older than five minutes, dead letters of the last ten minutes, and pauses. The data has
     these under `attention`, and the app's jobs that this worker does not consume under `unconsumed`. Each
     subscription has its five `longest_calls`, with the `age` of each in seconds and the `ids` of its first deliveries.
+    A job that is `limited_by` something has `limits`, which say how full each is, and whether it holds the job back.
     Commands name the app as it was given to `trio-settlement run`, and otherwise as `APP`.
 
     Args:

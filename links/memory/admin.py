@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
+import trio
+
 from links.abc import Depth, QueueAdmin, Source
+from links.key_use import HasKeyLimits, KeysUse
 from links.memory.jobs import MemoryJobs
+from links.memory.key_lines import Key
 from links.memory.store import MemoryStore
 from links.waiting import HasWaitingJobs, JobBrowser, JobChange, JobQuery
+from settlement.limits import Limit
 
 
-class MemoryAdmin(QueueAdmin, HasWaitingJobs):
+class MemoryAdmin(QueueAdmin, HasWaitingJobs, HasKeyLimits):
     """The `QueueAdmin` of an in-memory queue."""
 
     def __init__(self, queue: Source[bytes], store: MemoryStore) -> None:
@@ -20,6 +27,33 @@ class MemoryAdmin(QueueAdmin, HasWaitingJobs):
         store = self._store
         store.process_due()
         return Depth(store.ready_count, len(store.delayed), store.unsettled)
+
+    async def keys_use(self, limit: Limit) -> KeysUse:
+        """Return what the keys are using of the queue's limit for each key. Cancellation: no effect."""
+        await trio.lowlevel.checkpoint()
+        store = self._store
+        store.process_due()
+        turns = store.by_key()
+        leases = Counter[Key]()
+        with_work = {*turns.lines.keys}
+        for link in store.links:
+            for received, message in link.unsettled.items():
+                if link.is_lapsed(received):
+                    with_work.add(message.key)
+                elif message.key is not None:
+                    leases[message.key] += 1
+
+        now = trio.current_time()
+        next_times = turns._next_times.items()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        waits = {key: time - now for key, time in next_times if time > now}
+        full = [key for key, count in leases.items() if limit.concurrency is not None and count >= limit.concurrency]
+        return KeysUse(
+            most_leases=max(leases.values(), default=0),
+            full=len(full),
+            waiting=len(waits),
+            longest_wait=max(waits.values(), default=0.0),
+            holds_back=not with_work.isdisjoint([*full, *waits]),
+        )
 
     async def browse_jobs(self, query: JobQuery, change: JobChange | None) -> JobBrowser:  # noqa: ARG002 -- any works
         """Return a browser with which an operator lists or changes the queue's unfinished messages."""

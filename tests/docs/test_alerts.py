@@ -11,7 +11,7 @@ import trio
 import yaml
 from prometheus_client import CollectorRegistry
 
-from actors import App, Job
+from actors import App, Job, Limit
 from actors.monitoring.metrics import Metrics
 from links.sql import SqlBroker, transaction
 from tests.servers import postgres, promtool
@@ -24,18 +24,19 @@ pytestmark = [pytest.mark.long, pytest.mark.servers]
 [RULES] = Page("monitoring").blocks("yaml")
 JOBS = [Job(name, str, unique_key=True) for name in ("orders", "emails", "reports")]
 WORKERS = 3
+VENDOR = Limit("vendor", concurrency=100)
 
 
 class Worker:
     """An app with three jobs and a schedule, whose handlers keep using the database if the message is "busy"."""
 
-    def __init__(self, url):
+    def __init__(self, url, limits=()):
         broker = SqlBroker(url)
         self.metrics = Metrics(CollectorRegistry(), depth_interval=0.1)
         self.app = App(broker, pauses=broker.pauses(), instruments=[self.metrics], grace=0)
         self.app.schedule(JOBS[-1], timedelta(seconds=1), "tick")
         for job in JOBS:
-            self.app.handle(job, concurrency=2)(self.handle)
+            self.app.handle(job, concurrency=2, limited_by=limits)(self.handle)
 
     async def handle(self, delivery):
         if delivery.message == "busy":
@@ -67,15 +68,19 @@ def input_series(history):
 
 def assert_alerts(folder, history, *names, minutes=None):
     """Check that exactly one alert of each name fires during the history, and no other."""
-    with skip_if_unavailable("promtool"):
-        program = promtool.install()
     end = f"{minutes or len(history[0]) - 1}m"
     fired = {
         "expr": f'count by(alertname) (count_over_time(ALERTS{{alertstate="firing"}}[{end}]))',
         "eval_time": end,
         "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in names],
     }
-    test = {"interval": "1m", "input_series": [*input_series(history)], "promql_expr_test": [fired]}
+    run_promtool(folder, history, promql_expr_test=[fired])
+
+
+def run_promtool(folder, history, **expected):
+    with skip_if_unavailable("promtool"):
+        program = promtool.install()
+    test = {"interval": "1m", "input_series": [*input_series(history)], **expected}
     (folder / "rules.yml").write_text(RULES)
     (folder / "test.yml").write_text(yaml.safe_dump({"rule_files": ["rules.yml"], "tests": [test]}))
     command = [program, "test", "rules", "test.yml"]
@@ -177,6 +182,27 @@ def test_a_deploy_raises_no_alert_and_hides_no_failures(healthy, tmp_path):
 )
 def test_a_fault_that_all_workers_report_is_one_alert(alert, changes, healthy, tmp_path):
     assert_alerts(tmp_path, [[healthy] * 10 + [changed(healthy, changes)] * 70] * WORKERS, alert)
+
+
+def test_a_limit_raises_no_alert_but_the_backlog_alert_names_one_that_holds_its_job_back(tmp_path):
+    async def scrape():
+        worker = Worker(tmp_path / "shop.db", [VENDOR])
+        async with worker.app.open(create=True):
+            await until(lambda: worker.is_healthy() and worker.values("limit_holds_back"))
+            return worker.scrape()
+
+    held_back = changed(trio.run(scrape), {'limit_holds_back{limit="vendor",subscription="orders"}': 1})
+    assert_alerts(tmp_path, [[held_back] * 30] * WORKERS)
+
+    ages = {f'queue_oldest_age_seconds{{subscription="{name}"}}': 400 for name in ("orders", "emails")}
+    backlog = changed(held_back, ages)
+    between_waits = changed(backlog, {'limit_holds_back{limit="vendor",subscription="orders"}': 0})
+    alerts = [
+        {"exp_labels": {"subscription": "orders"}, "exp_annotations": {"limits": "vendor "}},
+        {"exp_labels": {"subscription": "emails"}, "exp_annotations": {"limits": ""}},
+    ]
+    expected = {"eval_time": "11m", "alertname": "Backlog", "exp_alerts": alerts}
+    run_promtool(tmp_path, [[backlog, between_waits] * 6] * WORKERS, alert_rule_test=[expected])
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,15 @@ pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 RUNBOOK = Page("troubleshooting")
 WAITING = Page("waiting-jobs")
+LIMITED_SHOP = """
+from actors import App, Job, Limit
+from links.sql import SqlBroker
+
+app = App(SqlBroker("sqlite:///shop.db"))
+
+@app.handle(Job("exports", str, fair=True), limited_by=Limit("tenant", concurrency=2, per_key=True))
+async def export(delivery): ...
+"""
 SHOP = """
 import trio
 from actors import App, Job
@@ -201,6 +210,16 @@ def test_a_runaway_producer():
     assert call(list_ready).stdout.count("junk") == 2
     call(delete)
     assert orders("body") == ['{"item":"lamp"}']
+
+
+def test_a_backlog_behind_a_slow_down():
+    stats, _ = commands("Backlog")
+    Path("shop.py").write_text(LIMITED_SHOP, encoding="utf-8")
+    call("create shop:app")
+    sql("INSERT INTO exports (body, partition_key) VALUES (?, 'acme')", b'"sales"')
+    assert re.search(r"exports +tenant +no ", call(stats).stdout)
+    sql("INSERT INTO job_limits_keys VALUES ('exports', 'acme', strftime('%s', 'now') + 3600)")
+    assert re.search(r"(?s)exports +tenant +yes .*slow-down", call(stats).stdout)
 
 
 def test_a_scheduled_job_without_a_consumer():

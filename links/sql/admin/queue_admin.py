@@ -8,19 +8,22 @@ from functools import partial
 from typing import Any, Final, NoReturn, cast
 
 from links.abc import Browser, Depth, Publisher, QueueAdmin, Received, Source
+from links.key_use import HasKeyLimits, KeysUse
 from links.sql.admin.browser import DeadRow, Rows, TableBrowser
 from links.sql.admin.jobs import TableJobs
+from links.sql.admin.key_use import read_keys_use
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Parameters, Session
 from links.sql.model.statements import QueueSpec, Statements, all_of
 from links.sql.publisher import SqlPublisher
-from links.sql.queue import SqlQueue, options_of
+from links.sql.queue import SqlQueue, key_limit_of, options_of
 from links.sql.schemas.validate import Validator
 from links.sql.table import split_name
 from links.sql.writing.row_replay import restore_row
 from links.waiting import HasWaitingJobs, JobBrowser, JobChange, JobQuery, no_finished_jobs
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.failures import FAILURE_HEADERS
+from settlement.limits import Limit
 from settlement.policy import Policy
 from settlement.sql import CAUSE_HEADER, ID_HEADER, AdvisoryLock, RowLock
 
@@ -37,7 +40,7 @@ class _Reads(Statements[Any]):
         raise NotImplementedError
 
 
-class TableAdmin(Rows, HasWaitingJobs):
+class TableAdmin(Rows, HasWaitingJobs, HasKeyLimits):
     """The `QueueAdmin` of a table or group, with which operators count, browse and replay its rows."""
 
     def __init__(self, queue: Source[Any] | Publisher, to: SqlPublisher, custom: Collection[str] = ()) -> None:
@@ -82,6 +85,22 @@ class TableAdmin(Rows, HasWaitingJobs):
         delayed = max(total - ready - held, 0)
         in_flight = held if reads.locked_until else None
         return Depth(ready, delayed, in_flight, age)
+
+    async def keys_use(self, limit: Limit) -> KeysUse:
+        return await self.call(self._keys_use, f"cannot read limit {limit.name!r} of {self.name!r}")
+
+    async def _keys_use(self, session: Session) -> KeysUse:
+        queue = cast("SqlQueue[Any]", self.queue)
+        key_limit = key_limit_of(queue)
+        assert key_limit is not None  # noqa: S101 -- a condition of `keys_use`
+        dialect = self.database.dialect
+        spec = QueueSpec(self.table, self.group, options_of(queue)["claim"], self.name, None, {}, key_limit=key_limit)
+        schema = await Validator(session, dialect.catalog, f"table {self.table.name!r}").queue(spec)
+        times = Validator(session, dialect.catalog, f"table {key_limit.table!r}")
+        await times.describe(key_limit.table, remedy="create it with `trio-settlement create` or a migration")
+        # A consumer's statements have the dialect's index hints. Its validation is left out, because that tries writes.
+        statements = dialect.store(spec).queue._build(spec, schema)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        return await read_keys_use(session, statements, dialect.catalog.ddl.unix_time)
 
     async def browse_jobs(self, query: JobQuery, change: JobChange | None) -> JobBrowser:
         if self._custom:

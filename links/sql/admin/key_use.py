@@ -1,0 +1,56 @@
+"""Reads what the keys of a fair table are using of their limit, with a few queries that take no locks.
+
+They start from the leases and the stored next times. Of the waiting rows, they look only for one for each key that
+cannot start, so a key's backlog does not matter.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from links.key_use import KeysUse
+from links.sql.model.ddl import LIMIT_KEY, LIMIT_NEXT_AT
+from links.sql.model.key_limit_statements import KeyLimitStatements
+from links.sql.model.key_statements import KeyStatements
+from links.sql.model.session import Session
+from links.sql.model.statements import Statements
+
+# ruff: noqa: S608 -- identifiers are quoted, values are bound
+
+_MOST_ROWS: Final = 50_000
+"""The most leases, and the most next times, that are read."""
+
+
+async def read_keys_use(session: Session, queue: Statements[Any], now: str) -> KeysUse:
+    """Read the use of a queue's limit for each key. `now` is the dialect's `Ddl.unix_time`. Cancellation: no effect."""
+    keys: KeyStatements = queue.keys
+    times: KeyLimitStatements = queue.key_limit
+    key = keys.key.sql
+    concurrency = times.limit.concurrency
+
+    async def first_row(query: str) -> Any:
+        rows = (await session.execute(query, {"group": queue.spec.group})).rows
+        return rows[0] if rows else None
+
+    async def has_ready_row(blocked_keys: str, column: str) -> bool:
+        ready = f"(SELECT 1 {keys.ready_rows('j', f'w.{column}')} LIMIT 1)"
+        return await first_row(f"SELECT 1 FROM ({blocked_keys}) AS w WHERE {ready} IS NOT NULL LIMIT 1") is not None
+
+    leased = keys.leased_rows("h", f"h.{key} IS NOT NULL AND {queue.unexpired}")
+    by_key = f"SELECT {key}, COUNT(*) AS leases FROM (SELECT h.{key} {leased} LIMIT {_MOST_ROWS}) AS r GROUP BY {key}"
+    is_full = "1 = 0" if concurrency is None else f"leases >= {concurrency}"
+    totals = f"COALESCE(SUM(leases), 0), COALESCE(MAX(leases), 0), COUNT(CASE WHEN {is_full} THEN 1 END)"
+    leases, most_leases, full = await first_row(f"SELECT {totals} FROM ({by_key}) AS w")
+
+    waits = f"SELECT {LIMIT_KEY}, {LIMIT_NEXT_AT} FROM {times.table} WHERE {times.is_waiting} LIMIT {_MOST_ROWS}"
+    totals = f"COUNT(*), COALESCE(MAX({LIMIT_NEXT_AT}) - {now}, 0)"
+    waiting, longest_wait = await first_row(f"SELECT {totals} FROM ({waits}) AS w")
+
+    holds_back = False
+    if full:
+        # The LIMIT keeps a planner from looking for the ready rows of keys that are not full.
+        holds_back = await has_ready_row(f"SELECT {key} FROM ({by_key}) AS c WHERE {is_full} LIMIT {_MOST_ROWS}", key)
+    if waiting and not holds_back:
+        holds_back = await has_ready_row(waits, LIMIT_KEY)
+    is_partial = _MOST_ROWS in (leases, waiting)
+    return KeysUse(int(most_leases), int(full), int(waiting), max(float(longest_wait), 0.0), holds_back, is_partial)
