@@ -31,7 +31,7 @@ __all__ = ["LimitedBacklog"]
 
 EARLY: Final = 0.04
 """How many seconds before its turn a message is claimed. It is less than any link allows for `Received.start_by`."""
-EMPTY_AFTER: Final = 0.15
+EMPTY_AFTER: Final = 0.08
 """The seconds after which a link that has received nothing is taken to have an empty queue."""
 RECENT: Final = 0.25
 """The link may receive as many messages ahead as the job has started in this many seconds."""
@@ -201,7 +201,8 @@ class LimitedBacklog(Backlog):
         size = self._batch_size
         waiting = len(self._ready)
         if admission.has_deadlines or admission.expects_work:
-            room = min(self._free_workers(), self._calls_by_own_rate(now, EARLY)) * size
+            by_rates = (1 + math.floor(EARLY * each.limit.rate / size) for each in admission.shares if each.limit.rate)
+            room = min(self._free_workers(), self._calls_by_own_rate(now, EARLY), *by_rates) * size
             if admission.expects_work and room > waiting:
                 room = min(room, admission.room(now, EARLY))
             return room - waiting
