@@ -191,7 +191,7 @@ def _backlog(job: JobFacts, app: str) -> Concern | None:
         evidence += " The job is paused."
     holding_back = [each for each in job.limits.reports if each.holds_back]
     if holding_back:
-        evidence += "".join(f" Limit {each.limit.name} holds it back: {each.summary}." for each in holding_back)
+        evidence += "".join(f" Limit {each.limit.name} holds work back: {each.summary}." for each in holding_back)
         advice = "More workers do not raise a limit. See its present use:"
         return Concern("backlog", [job.name], summary, evidence, advice, _command("stats", app))
     if not job.listable:

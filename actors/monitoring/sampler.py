@@ -218,7 +218,9 @@ class Sampler:
         self._samples[key] = result, start
         return False
 
-    async def _read(self, kind: _Kind, subscription: AnySubscription) -> Depth | KeysUse | Mapping[str, LimitUse] | None:
+    async def _read(
+        self, kind: _Kind, subscription: AnySubscription
+    ) -> Depth | KeysUse | Mapping[str, LimitUse] | None:
         if kind is _Kind.KEYS:
             return await read_keys_use(subscription)
         if kind is _Kind.SHARED:

@@ -40,6 +40,17 @@ async def test_a_limit_is_named_only_while_work_waits_for_it_and_health_stays_go
     assert page["attention"] == []
 
 
+async def test_a_paused_job_is_not_said_to_wait_for_a_limit(autojump_clock):
+    worker = Watched(MemoryBroker(), VENDOR, depth_interval=1)
+    async with worker.app.open() as runtime:
+        await worker.publish("1", "2", "3")
+        await until(lambda: runtime.health().limited and len(worker.started) == 2)
+        runtime.pause("work")
+        await trio.sleep(5)
+        assert worker.says("vendor", holds_back=False, slots_used=2)
+        assert runtime.health().limited == ()
+
+
 async def test_an_old_backlog_is_explained_by_the_slow_down_that_holds_it_back(autojump_clock):
     worker = Watched(MemoryBroker(), VENDOR, depth_interval=15)
     async with worker.app.open():
@@ -49,7 +60,7 @@ async def test_an_old_backlog_is_explained_by_the_slow_down_that_holds_it_back(a
         await trio.sleep(400)
         [concern] = worker.page()["attention"]
         assert worker.metric("limit_wait_seconds", "vendor") == pytest.approx(NEVER - 400, abs=30)
-    assert "Limit vendor holds it back: 0 of 2 slots in use, at most 20/s, slowed down for" in concern["evidence"]
+    assert "Limit vendor holds work back: 0 of 2 slots in use, at most 20/s, slowed down for" in concern["evidence"]
     assert concern["command"] == "trio-settlement stats APP"
 
 

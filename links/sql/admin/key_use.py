@@ -1,7 +1,8 @@
 """Reads what the keys of a fair table are using of their limit, with a few queries that take no locks.
 
 They start from the leases and the stored next times. Of the waiting rows, they look only for one for each key that
-cannot start, so a key's backlog does not matter.
+cannot start. MySQL and MariaDB have no partial indexes, so finding the leases passes over the index entries of the
+waiting rows there.
 """
 
 from __future__ import annotations
@@ -46,11 +47,9 @@ async def read_keys_use(session: Session, queue: Statements[Any], now: str) -> K
     totals = f"COUNT(*), COALESCE(MAX({LIMIT_NEXT_AT}) - {now}, 0)"
     waiting, longest_wait = await first_row(f"SELECT {totals} FROM ({waits}) AS w")
 
-    holds_back = False
-    if full:
+    holds_back = bool(waiting) and await has_ready_row(waits, LIMIT_KEY)
+    if full and not holds_back:
         # The LIMIT keeps a planner from looking for the ready rows of keys that are not full.
         holds_back = await has_ready_row(f"SELECT {key} FROM ({by_key}) AS c WHERE {is_full} LIMIT {_MOST_ROWS}", key)
-    if waiting and not holds_back:
-        holds_back = await has_ready_row(waits, LIMIT_KEY)
     is_partial = _MOST_ROWS in (leases, waiting)
     return KeysUse(int(most_leases), int(full), int(waiting), max(float(longest_wait), 0.0), holds_back, is_partial)
