@@ -325,7 +325,9 @@ class Runtime:
         if not self._started:
             return Health("starting", ready=False, problems=problems)
         ready = all(running.ready for running in self._subscriptions.values())
-        return Health("running", ready, problems)
+        waits = [(name, running.waiting_for_limit) for name, running in self._subscriptions.items()]
+        limited = tuple((name, limit) for name, limit in waits if limit is not None)
+        return Health("running", ready, problems, limited)
 
     def _list_problems(self) -> tuple[Problem, ...]:
         """List what is failing in the connections, subscriptions and schedules. Any thread may call this."""

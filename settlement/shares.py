@@ -177,11 +177,13 @@ class LimitUse(NamedTuple):
         held: The slots that processes hold, including those of a killed process until they expire.
         waiting: The number of processes with a message that the limit holds back.
         slow_down: The seconds that are left of a slow-down, or 0.
+        jobs: The names of the jobs with a message that the limit holds back.
     """
 
     held: int = 0
     waiting: int = 0
     slow_down: float = 0.0
+    jobs: frozenset[str] = frozenset()
 
 
 def holder_name(process: str, job: str) -> str:
@@ -334,10 +336,10 @@ def _give_turns(
 def use_of(state: State, now: float) -> LimitUse:
     """Return how full a limit is."""
     held = sum(holder.held for holder in state.holders.values() if holder.expires > now)
-    waiting = {
-        name.partition("/")[0] for name, each in state.holders.items() if each.waits and now - each.seen < SILENT
-    }
-    return LimitUse(held, len(waiting), max(state.slow_until - now, 0.0))
+    waiting = [name.partition("/") for name, each in state.holders.items() if each.waits and now - each.seen < SILENT]
+    processes = {process for process, _, _ in waiting}
+    jobs = frozenset(job for _, _, job in waiting)
+    return LimitUse(held, len(processes), max(state.slow_until - now, 0.0), jobs)
 
 
 def encode(state: State) -> str:

@@ -39,11 +39,15 @@ class Health:
         ready: Whether the runtime is running, and every subscription is attached, paused, waiting for its
             breaker, or changing to a new link although nothing has failed.
         problems: The operations that are failing.
+        limited: Pairs of a subscription's name and that of the `Limit` without keys for which its next call is
+            waiting. Such a wait is no problem.
     """
 
     state: Literal["starting", "running", "draining", "stopped"]
     ready: bool
     problems: tuple[Problem, ...] = ()
+    # Not compared or shown, so that programs which rely on the earlier fields keep working.
+    limited: tuple[tuple[str, str], ...] = attrs.field(default=(), eq=False, repr=False)
 
     @property
     def live(self) -> bool:

@@ -232,7 +232,7 @@ async def test_waiting_is_no_failure_and_hoards_nothing(autojump_clock):
         await trio.sleep(40)
         (waiting,) = running_subscriptions(fleet.runtimes[1])
         assert waiting.waiting_for_limit == "one"
-        assert await fleet.store.use() == {"one": LimitUse(held=1, waiting=1)}
+        assert await fleet.store.use() == {"one": LimitUse(held=1, waiting=1, jobs=frozenset({"b"}))}
         assert not fleet.runtimes[1].health().degraded
         assert fleet.broker.unsettled("b") == 1
         await trio.sleep(15)

@@ -344,3 +344,51 @@ async def lines_run_for_a_new_key(keys, each):
 @pytest.mark.parametrize(("keys", "each"), [(1, 2000), (1000, 2)])
 async def test_a_claim_costs_nothing_for_the_keys_that_are_at_their_limit(autojump_clock, keys, each):
     assert await lines_run_for_a_new_key(keys, each) < 2 * await lines_run_for_a_new_key(1, 2)
+
+
+# --- with the runtime's part of a limit
+
+
+def slowing_once(calls, limit):
+    async def handle(delivery):
+        await calls.handle(delivery)
+        return RetryAfter(30, counted=False, slow_down=limit) if len(calls.messages) == 1 else None
+
+    return handle
+
+
+async def test_a_slow_down_stops_one_key_in_every_app(autojump_clock):
+    broker = MemoryBroker()
+    calls = Calls()
+    async with fleet(broker, slowing_once(calls, ONE), limited_by=ONE):
+        fill(broker, "a1 a2")
+        await trio.sleep(2)
+        fill(broker, "b1")
+        await drained(broker)
+    assert calls.starts == {"a": pytest.approx([0, 31, 32]), "b": pytest.approx([2])}
+
+
+async def test_a_test_waits_for_neither_a_rate_nor_a_slow_down():
+    limit = Limit("tenant", concurrency=1, rate=1 / 3600, per_key=True)
+    calls = Calls(seconds=0)
+    app = App(MemoryBroker())
+    app.handle(SYNC, concurrency=4, limited_by=limit)(slowing_once(calls, limit))
+    async with app.testing() as test:
+        await app.publish_many(SYNC, ["a1", "a2", "a3"], key=lambda name: name[0])
+        await test.finished(within=20)
+    assert sorted(calls.messages) == ["a1", "a1", "a2", "a3"]
+    assert calls.most["a"] == 1
+
+
+async def test_a_test_does_not_wait_for_a_batch_that_the_limit_keeps_from_filling():
+    sizes = []
+
+    async def handle(deliveries):
+        sizes.append(len(deliveries))
+
+    app = App(MemoryBroker())
+    app.handle(SYNC, size=5, wait=3600, limited_by=TWO)(handle)
+    async with app.testing() as test:
+        await app.publish_many(SYNC, ["a1", "a2", "a3"], key=lambda name: name[0])
+        await test.finished(within=20)
+    assert sizes == [2, 1]
