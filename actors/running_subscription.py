@@ -158,6 +158,7 @@ class RunningSubscription:
                     limit_exceeded=self._limit_exceeded,
                     paused=lambda: self.paused,
                     was_busy_since=self.was_busy_since,
+                    has_received_since=self._has_received_since,
                 )
                 self._stragglers.nursery = nursery
                 PROBLEMS.set(problems)  # for this task and its handlers
@@ -417,6 +418,10 @@ class RunningSubscription:
         """Return whether a delivery has been in flight since `time`, on trio's clock."""
         session = self._session
         return session is not None and session.was_busy_since(time)
+
+    def _has_received_since(self, time: float) -> bool:
+        session = self._session
+        return session is not None and session.has_received_since(time)
 
     def _busy_workers(self) -> list[Worker]:
         """Return the workers that are calling the handler, including stragglers. Any thread may call this."""

@@ -20,10 +20,12 @@ One success is not enough, because a full server refuses only some connections.
 _FORGOTTEN: Final = 60.0
 """The seconds after which an outage is over if nothing has been tried. It exceeds the time limit of connecting."""
 _IDLE: Final = 5.0
-"""The seconds without a delivery in flight after which an outage is no longer reported.
+"""The seconds after its latest failure for which an outage is reported, unless a delivery has arrived since.
 
 A message that was postponed has then gone to another consumer.
 """
+_LOOKS: Final = 5
+"""How often within `_IDLE` it is checked whether an outage is still to be reported."""
 
 
 class HandlerProblems:
@@ -42,6 +44,7 @@ class HandlerProblems:
         limit_exceeded: Callable[[str, LinkGaveUp], None],
         paused: Callable[[], bool],
         was_busy_since: Callable[[float], bool],
+        has_received_since: Callable[[float], bool],
     ) -> None:
         self.degrade = recorder.degrade
         self.withdraw = recorder.withdraw
@@ -52,6 +55,7 @@ class HandlerProblems:
         self._limit_exceeded = limit_exceeded
         self._paused = paused
         self._was_busy_since = was_busy_since
+        self._has_received_since = has_received_since
         self._outages: dict[str, tuple[float, float]] = {}
         """For each operation that lacks connections, since when it has had none, and when it last failed."""
         self._timers: dict[str, trio.CancelScope] = {}
@@ -104,12 +108,24 @@ class HandlerProblems:
         """Withdraw an operation's report at its deadline or, for an outage, once the subscription is idle."""
         try:
             with self._timers[operation]:
-                while operation not in self._outages or self._was_busy_since(trio.current_time() - _IDLE):  # noqa: ASYNC110 -- until the deadline
-                    await trio.sleep(_IDLE)
+                while operation not in self._outages or self._was_busy_since(trio.current_time() - _IDLE):
+                    await trio.sleep(_IDLE / _LOOKS)
+                    if self._is_out_of_date(operation):
+                        self.withdraw(operation, self)
         finally:
             del self._timers[operation]
             self._outages.pop(operation, None)
             self.withdraw(operation, self)
+
+    def _is_out_of_date(self, operation: str) -> bool:
+        """Return whether only older calls have run since an outage's latest failure, so that nothing has tried again.
+
+        The outage is still remembered, because such a call may be waiting for a connection.
+        """
+        if operation not in self._outages:
+            return False
+        _, latest = self._outages[operation]
+        return trio.current_time() >= latest + _IDLE and not self._has_received_since(latest)
 
     def close(self) -> None:
         """Withdraw every report that is waiting to expire, and start no more timers."""

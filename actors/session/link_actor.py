@@ -183,6 +183,10 @@ class LinkActor:
         capacity = self._in_flight.capacity
         return capacity.taken > 0 or capacity.last_freed >= time
 
+    def has_received_since(self, time: float) -> bool:
+        """Return whether a delivery has arrived since `time`, on trio's clock, or the link has attached."""
+        return self._in_flight is not None and self._in_flight.capacity.last_arrival > time
+
     def carry_out(self, decision: Decision) -> None:
         """Stop receiving if and when `actors.state.decide` says so."""
         if decision.end_now is not None:

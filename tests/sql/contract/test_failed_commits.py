@@ -245,14 +245,27 @@ async def test_without_connections_the_subscription_is_degraded_and_uses_no_atte
 
 
 @backends("postgres lease", "mysql lease")
-async def test_a_lack_of_connections_is_no_longer_reported_once_the_message_has_gone_elsewhere(shop: Shop) -> None:
+@pytest.mark.parametrize("long_calls", [0, 1], ids=["idle", "beside a long call"])
+async def test_a_lack_of_connections_is_no_longer_reported_once_the_message_has_gone_elsewhere(
+    shop: Shop, long_calls: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("actors.reporting.handler_problems._FORGOTTEN", 10 * PATIENCE)
     gate = Gate(shop)
-    async with open_runtime(gated(shop, gate, "table")) as runtime:
+
+    async def handle(delivery):
+        if delivery.body == b"long":
+            await trio.sleep_forever()
+        return await shop.write(delivery)
+
+    subscription = Subscription(gate.broker.queue(shop.backend.table()), handle, concurrency=2, policy=UNFORGIVING)
+    async with open_runtime(subscription, grace=0) as runtime:
+        shop.backend.add(*[b"long"] * long_calls)
+        await runtime.wait_for("jobs", received=long_calls, within=PATIENCE)
         gate.closed = True
         shop.backend.add(b"a")
         await runtime.wait_for("jobs", delayed=1, within=PATIENCE)
         assert "beginning a handler transaction" in problems(runtime)
-        shop.backend.run("DELETE FROM jobs")
+        shop.backend.run("DELETE FROM jobs WHERE payload = ?", b"a")
         await until(lambda: not problems(runtime))
 
 
