@@ -43,9 +43,7 @@ class MemoryAdmin(QueueAdmin, HasWaitingJobs, HasKeyLimits):
                 elif message.key is not None:
                     leases[message.key] += 1
 
-        now = trio.current_time()
-        next_times = turns._next_times.items()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
-        waits = {key: time - now for key, time in next_times if time > now}
+        waits = turns.waits(trio.current_time())
         full = [key for key, count in leases.items() if limit.concurrency is not None and count >= limit.concurrency]
         return KeysUse(
             most_leases=max(leases.values(), default=0),

@@ -180,6 +180,10 @@ class Turns:
         _, time = self._waiting.first()
         return time
 
+    def waits(self, now: float) -> dict[Key, float]:
+        """Return the seconds that each key still has to wait for its next time, if it has to."""
+        return {key: time - now for key, time in self._next_times.items() if time > now}
+
     # --- for `App.testing`
 
     def can_start(self, limit: Limit, now: float) -> bool:

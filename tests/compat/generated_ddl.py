@@ -62,6 +62,8 @@ def generate(dialect: str) -> str:
     scripts |= {shape: Outbox(table, broker).ddl() for shape, table in OUTBOXES.items()}
     scripts |= {shape: job_ddl(broker, job) for shape, job in JOBS.items()}
     scripts["paused jobs"] = broker.pauses().ddl(dialect)
+    scripts["fair job"] = job_ddl(broker, Job("syncs", int, fair=True))
+    scripts["limits"] = broker.limits().ddl(dialect)
     lines = []
     for shape, script in scripts.items():
         code = (line.partition("--")[0].rstrip() for line in script.splitlines())

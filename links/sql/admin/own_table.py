@@ -12,11 +12,9 @@ from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Session, StatementFailed, is_transient
 from links.sql.schemas.catalog import Catalog
 from links.sql.schemas.schema_cache import SchemaCache
-from links.sql.schemas.validate import Validator
+from links.sql.schemas.validate import CREATE_OWN_TABLE, Validator
 
 T = TypeVar("T")
-
-_CREATE = "create it with `trio-settlement create` or a migration"
 
 
 class OwnTable(ABC):
@@ -42,7 +40,7 @@ class OwnTable(ABC):
             raise LinkRefused(f"{self._subject}: {error}") from error.__cause__
 
     async def _validated(self, session: Session) -> TableSchema[Column]:
-        schema = await Validator(session, self.catalog, self._subject).describe(self._table, remedy=_CREATE)
+        schema = await Validator(session, self.catalog, self._subject).describe(self._table, remedy=CREATE_OWN_TABLE)
         if problem := await self._problem(session, schema):
             raise LinkRefused(f"{self._subject}: {problem}")
         return schema

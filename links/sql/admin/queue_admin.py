@@ -17,7 +17,7 @@ from links.sql.model.session import Parameters, Session
 from links.sql.model.statements import QueueSpec, Statements, all_of
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue, key_limit_of, options_of
-from links.sql.schemas.validate import Validator
+from links.sql.schemas.validate import CREATE_OWN_TABLE, Validator
 from links.sql.table import split_name
 from links.sql.writing.row_replay import restore_row
 from links.waiting import HasWaitingJobs, JobBrowser, JobChange, JobQuery, no_finished_jobs
@@ -97,9 +97,9 @@ class TableAdmin(Rows, HasWaitingJobs, HasKeyLimits):
         spec = QueueSpec(self.table, self.group, options_of(queue)["claim"], self.name, None, {}, key_limit=key_limit)
         schema = await Validator(session, dialect.catalog, f"table {self.table.name!r}").queue(spec)
         times = Validator(session, dialect.catalog, f"table {key_limit.table!r}")
-        await times.describe(key_limit.table, remedy="create it with `trio-settlement create` or a migration")
+        await times.describe(key_limit.table, remedy=CREATE_OWN_TABLE)
         # A consumer's statements have the dialect's index hints. Its validation is left out, because that tries writes.
-        statements = dialect.store(spec).queue._build(spec, schema)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        statements = dialect.store(spec).queue.build(spec, schema)
         return await read_keys_use(session, statements, dialect.catalog.ddl.unix_time)
 
     async def browse_jobs(self, query: JobQuery, change: JobChange | None) -> JobBrowser:

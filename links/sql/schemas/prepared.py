@@ -19,7 +19,7 @@ from links.sql.model.statements import QueueSpec, Statements
 from links.sql.model.timing import TIMING
 from links.sql.schemas.catalog import GRANT, Catalog, Shape
 from links.sql.schemas.schema_cache import SchemaCache
-from links.sql.schemas.validate import Validator
+from links.sql.schemas.validate import CREATE_OWN_TABLE, Validator
 
 T = TypeVar("T")
 Q = TypeVar("Q", bound=Statements[Any])
@@ -34,7 +34,6 @@ _CROWD: Final = 500
 """How many rows that are not due yet make a priority *crowded*, so that it pays to give it an index scan of its own."""
 _MAX_CROWDED: Final = 16
 """The most priorities to which a claim gives index scans of their own."""
-_CREATE_LIMITS: Final = "create it with `trio-settlement create` or a migration"
 
 
 class EveryRowFails(StatementFailed):
@@ -124,7 +123,8 @@ class PreparedQueue(Generic[Q]):
         self.table = spec.table
         self.group = spec.group
         self.catalog = catalog
-        self._build = build
+        self.build = build
+        """Makes the statements for a description of the queue and its table's schema, without validating them."""
         self.foreign_keys: Sequence[ForeignKey] = ()
         self.tables = [spec.table.name, *filter(None, [spec.dead_letter])]
         self.dead: TableSchema[Column] | None = None
@@ -135,8 +135,7 @@ class PreparedQueue(Generic[Q]):
         """False if this user may be unable to look up ids in the dead-letter table."""
         self.may_write_headers = True
         """Whether retries store their cause in the headers column. False once this user was denied that update."""
-        times = [] if spec.key_limit is None else [spec.key_limit.table]
-        self.cache = SchemaCache(catalog, [*self.tables, *times], self._inspect)
+        self.cache = SchemaCache(catalog, self.tables, self._inspect)
         self._data_checked_at = -math.inf
         self._warned: set[str] = set()
         self._next_crowding_check = math.inf
@@ -185,7 +184,7 @@ class PreparedQueue(Generic[Q]):
                 self._next_crowding_check = math.inf
                 break
         if len(crowded) > len(old.spec.crowded):
-            new = self._build(attrs.evolve(self.spec, crowded=sorted(crowded)), old.schema)
+            new = self.build(attrs.evolve(self.spec, crowded=sorted(crowded)), old.schema)
             if self.statements is old:  # otherwise another connection has refreshed them
                 self.statements = new
 
@@ -209,7 +208,7 @@ class PreparedQueue(Generic[Q]):
             if other.dead is not None:
                 self.dead = attrs.evolve(other.dead, **shape.identities[1])
             self.cache.fingerprint = shape.fingerprint
-        self.statements = self._build(self.spec, schema)
+        self.statements = self.build(self.spec, schema)
         self.foreign_keys = other.foreign_keys
         self.reads_dead_letters = other.reads_dead_letters
         self.cache.known = other.cache.known
@@ -253,12 +252,12 @@ class PreparedQueue(Generic[Q]):
         spec = self.spec
         validator = Validator(session, self.catalog, str(spec))
         self.own_table_fits = False
-        statements = self._build(spec, await validator.queue(spec))
+        statements = self.build(spec, await validator.queue(spec))
         if spec.key_limit is not None:
             limit, times = spec.key_limit
             subject = f"{spec}: table {times!r} for limit {limit.name!r}"
             self.own_table_fits = True  # Finished jobs can be settled without that table.
-            await Validator(session, self.catalog, subject).describe(times, remedy=_CREATE_LIMITS)
+            await Validator(session, self.catalog, subject).describe(times, remedy=CREATE_OWN_TABLE)
             self.own_table_fits = False
         warnings = await validator.statements(statements)
         self.own_table_fits = True

@@ -25,6 +25,8 @@ from settlement.policy import Policy
 from settlement.sql import AdvisoryLock
 
 CREATE_TABLE: Final = "create it first, for example with broker.create(table), `trio-settlement create` or ddl()"
+CREATE_OWN_TABLE: Final = "create it with `trio-settlement create` or a migration"
+"""The remedy for a missing table of pauses or limits."""
 RENAME_JOB: Final = "give the job or its table another name"
 _MOVE: Final = "the statement that moves dead letters"
 _TIME_ROLES: Final = ("locked_until", "retry_after", "processed_at", "dead_at", "sent_at")

@@ -362,3 +362,41 @@ CREATE TABLE IF NOT EXISTS `paused_jobs` (
     `paused_at` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
     PRIMARY KEY (`job`)
 ) ENGINE=InnoDB;
+
+-- fair job
+CREATE TABLE IF NOT EXISTS `syncs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL,
+    INDEX `syncs_due` (`due`, `id`),
+    INDEX `syncs_turns` (`partition_key`, `due`, `id`),
+    INDEX `syncs_in_work` (`partition_key`, `locked_until`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `dead_syncs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL
+) ENGINE=InnoDB;
+
+-- limits
+CREATE TABLE IF NOT EXISTS `job_limits` (
+    `name` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL,
+    `version` BIGINT NOT NULL,
+    `keep_until` DOUBLE NOT NULL,
+    `state` MEDIUMTEXT NOT NULL,
+    PRIMARY KEY (`name`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `job_limits_keys` (
+    `queue` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    `next_at` DOUBLE NOT NULL,
+    PRIMARY KEY (`queue`, `partition_key`)
+) ENGINE=InnoDB;

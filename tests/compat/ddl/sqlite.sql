@@ -362,3 +362,41 @@ CREATE TABLE IF NOT EXISTS paused_jobs (
     paused_at REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
     PRIMARY KEY (job)
 ) WITHOUT ROWID;
+
+-- fair job
+CREATE TABLE IF NOT EXISTS syncs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS syncs_due ON syncs (due, id);
+CREATE INDEX IF NOT EXISTS syncs_turns ON syncs (partition_key, due, id);
+CREATE INDEX IF NOT EXISTS syncs_in_work ON syncs (partition_key) WHERE locked_until IS NOT NULL;
+CREATE TABLE IF NOT EXISTS dead_syncs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+
+-- limits
+CREATE TABLE IF NOT EXISTS job_limits (
+    name TEXT NOT NULL,
+    version INTEGER NOT NULL,
+    keep_until REAL NOT NULL,
+    state TEXT NOT NULL,
+    PRIMARY KEY (name)
+) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS job_limits_keys (
+    queue TEXT NOT NULL,
+    partition_key TEXT NOT NULL,
+    next_at REAL NOT NULL,
+    PRIMARY KEY (queue, partition_key)
+) WITHOUT ROWID;

@@ -13,7 +13,7 @@ from links.sql import SqlBroker
 from links.sql.leases.key_turns import KeyTurns
 from links.sql.model.key_statements import KeyStatements
 from links.sql.model.timing import TIMING
-from settlement import Ack, Drop, OutgoingMessage, Retry, RetryAfter
+from settlement import Ack, DeadLetter, Drop, OutgoingMessage, Retry, RetryAfter
 from tests.support.keyed_jobs import NEVER, ODD_KEYS, WORK, publish
 from tests.support.own_tables import everywhere, on_servers
 from tests.support.sql_variants import record_calls
@@ -79,7 +79,7 @@ async def test_three_workers_reach_each_keys_concurrency_and_never_exceed_it(sit
     chance = random.Random(1)  # noqa: S311 -- not cryptography
     texts = [*(f"large/{n}" for n in range(60)), *(f"k{key}/{n}" for key in range(12) for n in range(4))]
     await publish(site, *texts)
-    outcomes = [Retry(), RetryAfter(0.02, counted=False), Drop(), *[Ack()] * 10]
+    outcomes = [Retry(), RetryAfter(0.02, counted=False), Drop(), DeadLetter(), *[Ack()] * 10]
     running = Counter()
     most = defaultdict(int)
     ended = []
