@@ -20,7 +20,7 @@ from links.memory import MemoryBroker
 from links.runtime import DEFAULT_LIMITS, limit_store_of
 from links.sql import SqlBroker
 from settlement import Breaker, RetryAfter
-from settlement.shares import EXPIRY, LimitUse, Request, Wish
+from settlement.shares import EXPIRY, LimitUse
 from tests.support.waiting import PATIENCE, UNTIL_FULL, until
 
 pytestmark = pytest.mark.slow
@@ -360,18 +360,18 @@ async def test_a_probe_waits_for_the_limit(autojump_clock):
     assert fleet.peak["one"] == 1
 
 
-async def test_the_suspect_of_a_crash_waits_for_the_limit(autojump_clock):
+async def test_the_suspect_of_a_crash_waits_for_the_limit_without_being_released(autojump_clock):
+    job = Job("ranked", int, priority=True)
     fleet = Fleet(1)
-    fleet.handle(A, ONE, 1, max_attempts=1)
-    fleet.fill(A, 1)
+    fleet.handle(job, Limit("slow", rate=0.1), 1, max_attempts=1)
+    fleet.fill(job, 1)
     with trio.move_on_after(0.5):
         await fleet.run(5)
-    async with fleet.broker.connect():
-        await fleet.store.renew(ONE, Request({"killed/a": Wish(slots=1)}))
-    await fleet.run(EXPIRY + 5)
-    assert [delivery.attempt for _, _, delivery in fleet.starts] == [1, 2]
-    assert fleet.times()[1] >= EXPIRY
-    assert fleet.released(A) == 0
+    async with fleet.apps[0].open(consume=False):
+        await fleet.apps[0].publish(job, 1, priority=-1)
+    await fleet.run(25)
+    assert [(round(time), each.attempt) for time, _, each in fleet.starts] == [(0, 1), (10, 1), (20, 2)]
+    assert fleet.released(job) == 0
 
 
 # --- ends and outages
