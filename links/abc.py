@@ -371,6 +371,9 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
         """
         raise NotImplementedError(f"{type(self).__name__} must implement extend() if its source has a lease")
 
+    def _claim_only_when_asked(self) -> None:
+        """For the runtime: claim no message ahead of a call of `receive`, because it might not be able to start."""
+
     # --- confirmation
 
     async def flush(self) -> None:

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, Final, Protocol, TypeVar, cast
 
-from links.abc import Broker, Lost, Source
+from links.abc import Broker, Link, Lost, Source
 from links.cleanup import CleanupLimit as CleanupLimit  # noqa: PLC0414 -- for the runtime and the transports
 from links.cleanup import cleaning_up as cleaning_up  # noqa: PLC0414 -- the same
 from links.either_loop import SHARED_RUN as SHARED_RUN  # noqa: PLC0414 -- for the runtime
@@ -203,6 +203,11 @@ def with_key_limit(source: Source[Any], job: str, limit: Limit, tables: str) -> 
     `tables` is the name that the app's tables of limits are named after.
     """
     return source._with_key_limit(job, limit, tables)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def claim_only_when_asked(link: Link[Any]) -> None:
+    """Make a link claim no message ahead of a call of `receive`."""
+    link._claim_only_when_asked()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def limit_store_of(broker: Broker, name: str) -> LimitStore | None:

@@ -78,7 +78,7 @@ from actors.supervision.isolation import WIND_DOWN
 from actors.supervision.supervisor import TRANSIENT
 from links.abc import ConnectionState, Link, Received, SettlementMode, log, log_fields
 from links.errors import LinkError
-from links.runtime import LINK, connection_of
+from links.runtime import LINK, claim_only_when_asked, connection_of
 from settlement.circuit import Phase
 from settlement.groups import leaves
 from settlement.ledger import FinalStatus
@@ -290,7 +290,10 @@ class LinkActor:
         rate = self._subscription.rate
         source = self._subscription.source
         throttle = self._services.throttle
-        if self._services.admission.applies:
+        admission = self._services.admission
+        if admission.has_deadlines and (admission.shares or rate is not None):
+            claim_only_when_asked(link)  # A message that waited in the link would miss its key's turn.
+        if admission.applies:
             return LimitedBacklog(self._services, in_flight, min(self._size, self._limit), keys)
         if rate is None:
             return Backlog(spreads=link.spreads, throttle=throttle, batch_size=min(self._size, self._limit), keys=keys)

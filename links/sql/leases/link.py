@@ -59,6 +59,8 @@ _OVERLAP_FROM: Final = 200
 """How many rows two settlements need each to run on two connections at once. With fewer, that gains little."""
 _SLOW_CLAIM_MARGIN: Final = 4
 """A slow claim is reported for one lease duration, plus this many times as long as the claim took."""
+_AHEAD_CHECKS: Final = 8
+"""How often per lease duration the rows that were claimed ahead are checked for having waited too long."""
 _CLAIMING: Final = "claiming in time"
 _ANY_TABLE: Final = (Claim, None)
 """The merge key of routine polls."""
@@ -107,6 +109,9 @@ class LeaseLink(SqlLink[R]):
         """The ids of the rows being settled whose keys need no search, because their next rows have been claimed."""
         self._ahead: list[Received[R]] = []
         """The rows that have been claimed, and that `receive` has not returned yet."""
+        self._claims_ahead = True
+        self._watches_ahead = False
+        """Whether a timer is running that will look for rows in `_ahead` which have waited too long."""
         self._backlog = False
         """Whether the latest claim got all the rows that it wanted, so that more are probably ready."""
         self._claim_failed = False
@@ -124,6 +129,8 @@ class LeaseLink(SqlLink[R]):
         self._renewals.reconnected()
         self._slow_claims = 0
         self.degraded(_CLAIMING, None)
+        self._watches_ahead = False
+        self._watch_ahead()
         self._schedule.catch_up()
 
     def _running(self) -> set[Any]:
@@ -157,7 +164,7 @@ class LeaseLink(SqlLink[R]):
 
             # Also fill the slots that were freed during the wait. A second claim for them would split a backlog into
             # two batches that alternate for as long as it lasts, at twice the round trips.
-            freed = max(in_flight - len(self._rows.held), 0)
+            freed = max(in_flight - len(self._rows.held), 0) if self._claims_ahead else 0
             if self._ahead or self._stopped:
                 continue
             claimed = await self._claim(self._store.claim_sizes.limit(limit + freed, time.monotonic()))
@@ -174,6 +181,7 @@ class LeaseLink(SqlLink[R]):
             if slow:
                 self._report_slow_claim(len(claimed), took)
             self._ahead[:0] = claimed[limit:]
+            self._watch_ahead()
             return claimed[:limit]
 
     def _report_slow_claim(self, rows: int, seconds: float) -> None:
@@ -207,6 +215,24 @@ class LeaseLink(SqlLink[R]):
             ahead = [each for each in ahead if each in self._rows]
         self._ahead = ahead[limit:]
         return ahead[:limit]
+
+    def _watch_ahead(self) -> None:
+        """Have rows that were claimed ahead released in time, in case a limit keeps the runtime from asking for them.
+
+        Nobody renews their leases, and a lease that expired would use an attempt.
+        """
+
+        def look() -> None:
+            self._watches_ahead = False
+            self._take_ahead(0)
+            self._watch_ahead()
+
+        if self._ahead and not self._watches_ahead:
+            self._watches_ahead = True
+            self._submissions.executor.call_later(self._store.duration / _AHEAD_CHECKS, look)
+
+    def _claim_only_when_asked(self) -> None:
+        self._claims_ahead = False
 
     def _new_claim(self, limit: int) -> Claim:
         self._schedule.polling()
@@ -358,7 +384,7 @@ class LeaseLink(SqlLink[R]):
             successors = True
             only_finishes = all(type(each) is Finish for each in actions.values())
             worthwhile = only_finishes and turns.is_uncontended(time.monotonic())
-        if self._stopped or not worthwhile or store.settlements.are_slow(actions.values()):
+        if self._stopped or not (worthwhile and self._claims_ahead) or store.settlements.are_slow(actions.values()):
             return None
         if self._rows.owed or self._lost_claims.are_due:  # These rows must be released before the next claim.
             return None
@@ -377,6 +403,7 @@ class LeaseLink(SqlLink[R]):
         if settle.claim is not None:
             claimed = self._on_claimed(submission, settle.claim, settle.room, succeeded=settle.claimed)
             self._ahead.extend(claimed)
+            self._watch_ahead()
             if self._turns and isinstance(settle.claim, KeyedClaim):
                 self._note_turns(self._turns, settle, settle.claim, claimed)
             if self._stopped:

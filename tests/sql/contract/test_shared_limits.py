@@ -173,3 +173,30 @@ def test_an_app_on_another_broker_needs_a_database_for_its_limits():
     app = App(pytest.importorskip("links.amqp").AmqpBroker("amqp://never-opened.invalid"))
     with pytest.raises(ValueError, match=r"limit 'vendor'.*App\(broker, limits=database.limits\(\)\)"):
         app.handle(CALLS, limited_by=VENDOR)(lambda _: None)
+
+
+@everywhere
+async def test_rows_that_a_settlement_has_claimed_are_released_if_a_slow_down_keeps_them_waiting(site):
+    """The job has not received those rows, so nobody renews them. If their leases expired, they would use attempts."""
+    vendor = Limit("vendor", concurrency=8)
+    job = Job("work", int)
+    app = App(site.broker())
+    calls = []
+
+    @app.handle(job, concurrency=4, lease=4, limited_by=vendor)
+    async def handle(delivery):
+        calls.append(delivery.message)
+        outcome = RetryAfter(3600, counted=False, slow_down=vendor) if len(calls) > 8 else None
+        await trio.sleep(0.4)
+        return outcome
+
+    def holds_only_what_it_has_received(runtime):
+        ledger = runtime.ledger("work")
+        [(leased,)] = site.run("SELECT COUNT(*) FROM work WHERE locked_until IS NOT NULL")
+        return ledger.delayed == len(calls) - 8 > 0 and leased == ledger.received - len(calls)
+
+    async with app.open(create=True) as runtime:
+        await app.publish_many(job, range(100))
+        await until(lambda: holds_only_what_it_has_received(runtime))
+
+    assert site.run("SELECT MAX(attempt) FROM work") == [(1,)]
