@@ -72,10 +72,14 @@ class Phase(StrEnum):
     """What a breaker allows.
 
     Attributes:
-        CLOSED: Handlers start as usual.
-        OPEN: No handler starts.
-        PROBING: One handler may run, with one delivery.
-        RECOVERING: Handlers start, but fewer than usual.
+        CLOSED: Handlers start as usual. `Breaker.after` matching failures without an `Ack` between them open the
+            breaker, and a batch counts once. A duplicate that an inbox or outbox skips is not a success.
+        OPEN: No handler starts, and the results of those that are still running are ignored.
+        PROBING: One handler may run, with one delivery. Messages that have not failed yet are preferred. A failed round
+            of probes doubles the wait, up to `Breaker.max_wait`.
+        RECOVERING: After an `Ack`, two handlers may run. That number doubles with each `Ack` or quiet `Breaker.wait`,
+            until the breaker closes. It also recovers if there is nothing to try for `Breaker.max_wait`, but the next
+            failure then opens it at once.
     """
 
     CLOSED = "closed"

@@ -171,5 +171,5 @@ def test_the_table_lists_the_options_of_each_transport(module, name):
     (line,) = (each for each in PAGE.text.splitlines() if re.match(rf"\| \[?`{name}`", each))
     timed, ordered = (cell == "yes" for cell in line[2:-2].split(" | ")[-2:])
 
-    assert {each in options for each in ("delay", "due", "priority", "unique_key")} == {timed}
+    assert {each in options for each in ("delay", "due", "priority", "unique_key", "fair")} == {timed}
     assert ("ordered" in options) == ordered

@@ -4,15 +4,13 @@ import os
 import shlex
 import signal
 import sys
-from contextlib import AsyncExitStack, contextmanager, suppress
-from datetime import timedelta
+from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 
 import psycopg
 import pytest
 import trio
 
-from actors import App, Job
 from actors.admin import DeadLetters
 from links.sql import Table
 from tests.docs.processes import running
@@ -22,7 +20,7 @@ from tests.support.waiting import PATIENCE, block_until, until
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
 PAGE = Page("long-jobs")
-EXPORTS, CUSTOMER_LIMIT, RATE_LIMIT, POOL = PAGE.blocks("python")
+EXPORTS, POOL = PAGE.blocks("python")
 
 KILLED_STEPS = """
 import os, signal
@@ -68,7 +66,7 @@ def sql(database, monkeypatch):
 
         for block in PAGE.blocks("sql"):
             run(block)
-        run(Table.standard("run_export", ordered=True).ddl("postgresql"))
+        run(Table.standard("run_export").ddl("postgresql"))
         run(Table.standard("make_pdf").ddl("postgresql"))
         yield run
 
@@ -80,7 +78,7 @@ def load(sql, monkeypatch):
     def load(write_page, code=EXPORTS):
         monkeypatch.setitem(sys.modules, "documents", SimpleNamespace(write_page=write_page))
         names = {}
-        exec(code + CUSTOMER_LIMIT + RATE_LIMIT, names)  # noqa: S102 -- our own page
+        exec(code, names)  # noqa: S102 -- our own page
         return SimpleNamespace(**names)
 
     return load
@@ -213,106 +211,6 @@ async def test_a_healthy_job_that_shared_every_crash_fails_too(sql, load):
     async with load(write_page).app.open() as runtime:
         await runtime.wait_for("run_export", dead_lettered=1, within=PATIENCE)
     assert progress(sql) == [("failed", 0)]
-
-
-async def test_two_workers_run_three_exports_of_a_customer_and_do_not_delay_another(sql, load):
-    of_small_customer = 9
-    written = []
-    go_on = trio.Event()
-
-    async def write_page(export_id, page):
-        written.append(export_id)
-        if export_id != of_small_customer:
-            await go_on.wait()
-
-    first = load(write_page)
-    second = load(write_page)
-    sql("INSERT INTO exports (id, pages) SELECT generate_series(0, 9), 2")
-    async with first.app.open(), second.app.open():
-        for export_id in range(9):
-            await first.request_export("large", export_id)
-        await second.request_export("small", of_small_customer)
-        await until(lambda: progress(sql) == [("running", 0)] * 3 + [("queued", 0)] * 6 + [("finished", 2)], within=30)
-        go_on.set()
-        await until(lambda: progress(sql) == [("finished", 2)] * 10, within=30)
-
-    assert [each for each in written if each % 3 == 1] == [1, 1, 4, 4, 7, 7]
-
-
-@pytest.mark.parametrize("idle", [False, True], ids=["first-use", "after-an-idle-hour"])
-async def test_two_workers_share_a_rate_limit(idle, sql, load):
-    per_second = 10
-    exports = 16  # enough to occupy every handler of both workers
-    waiting = []
-    ready = trio.Event()
-    calls = []
-
-    def now():
-        return sql("SELECT clock_timestamp()")[0][0]
-
-    def limited_app():
-        async def write_page(export_id, page):
-            waiting.append(export_id)
-            await ready.wait()
-            while await service.wait_for_turn("translator", per_second):
-                pass
-            calls.append(now())
-
-        service = load(write_page)
-        return service.app
-
-    if idle:
-        sql("INSERT INTO rate_limits VALUES ('translator', now() - interval '1 hour')")
-    for export_id in range(exports):
-        add_export(sql, export_id, pages=1)
-    async with limited_app().open(), limited_app().open():
-        await until(lambda: len(waiting) == exports)
-        began = now()
-        ready.set()
-        await until(lambda: progress(sql) == [("finished", 1)] * exports)
-
-    # A busy machine can make a call late, but nothing may make one early.
-    for turn, called in enumerate(calls):
-        assert called >= began + timedelta(seconds=turn / per_second)
-
-
-async def test_a_backlog_on_four_workers_waits_for_the_rate_limit_without_using_attempts(sql, load):
-    job = Job("translate", int)
-    backlog = 24
-    attempts = []
-    turns_ahead = []
-    refusals = []
-
-    def limited_app():
-        service = load(None)
-        app = App(service.broker)
-
-        @app.handle(job, concurrency=6)
-        async def translate(delivery):
-            outcome = await service.wait_for_turn("translator", 8)
-            turns_ahead.extend(row[0] for row in sql("SELECT next_at - clock_timestamp() FROM rate_limits"))
-            if outcome:
-                refusals.append(outcome)
-                return outcome
-            attempts.append(delivery.attempt)
-            return None
-
-        return app
-
-    async with AsyncExitStack() as stack:
-        for app in [limited_app() for _ in range(4)]:
-            await stack.enter_async_context(app.open(create=True))
-        # No turn is near, so every handler is refused at first, however slow the machine is.
-        sql("INSERT INTO rate_limits VALUES ('translator', now() + interval '1 hour')")
-        await app.publish_many(job, range(backlog))
-        await until(lambda: len(refusals) >= backlog)
-        sql("DELETE FROM rate_limits")
-        turns_ahead.clear()
-        await until(lambda: len(attempts) == backlog)
-
-    assert attempts == [1] * backlog
-    # A handler that `within` cancels wastes its turn, so turns far ahead would leave no call within the limit.
-    assert max(turns_ahead) <= timedelta(seconds=1)
 
 
 @pytest.fixture(params=["trio", "asyncio"])

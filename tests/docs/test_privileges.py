@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 import attrs
 import pytest
 
-from actors import Subscription, open_runtime
+from actors import App, Job, Limit, Subscription, open_runtime
 from actors.admin import DeadLetters, Filter, Jobs, depth
 from links.memory import MemoryBroker
 from links.sql import Inbox, InboxTable, SqlBroker, Table, transaction
@@ -174,3 +174,25 @@ async def test_the_stated_privileges_are_enough_for_pauses(dialect, tmp_path, re
         assert await SqlBroker(operator).pauses().pause("orders")
         assert "orders" in await SqlBroker(worker).pauses().paused()
         assert await SqlBroker(operator).pauses().resume("orders")
+
+
+@pytest.mark.parametrize("dialect", BOTH[1:])
+async def test_the_stated_privileges_are_enough_for_limits(dialect, tmp_path, request):
+    tables = made(dialect, tmp_path, request)
+    job = Job("orders", int, fair=True)
+    owner = tables.broker()
+    await owner.create(job)
+    await owner.create(owner.limits())
+    stated = re.findall(r"[A-Z]{6}", re.search(r"Workers need (.*?) on both \[tables of limits", PAGE.text)[1])
+    grants = [(each, table) for each in stated for table in ("job_limits", "job_limits_keys")]
+
+    with user(tables, [*grants, ("ALL", "orders"), ("ALL", "dead_orders")]) as url:
+        app = App(SqlBroker(url))
+
+        @app.handle(job, limited_by=[Limit("all", rate=100), Limit("each", rate=100, per_key=True)])
+        async def handle(delivery): ...
+
+        async with app.open() as runtime:
+            for number in range(2):
+                await app.publish(job, number, key="ada")
+            await runtime.wait_for("orders", acked=2, within=PATIENCE)

@@ -4,6 +4,11 @@ An id alone identifies nothing, because every outbox counts from 1. So a message
 record. Likewise `processed_at` only stops republishing: it does not tell who set it, or why. So a consumer that
 acknowledges a message leaves a receipt in the record's headers column, and only its own receipt lets it skip a message.
 
+The header `x-ruststream-outbox-id` has the id. The header `x-ruststream-outbox-id-fingerprint` has a hash of the
+record's id, payload and headers, and of the table's `Catalog.identity`. A message without a fingerprint is compared
+with the record by its body and headers. One that does not match is handled normally, and marks nothing. A receipt has
+16 characters. Clearing a record's `processed_at` makes every consumer handle it again.
+
 Fingerprints and receipts are shared between processes and versions: do not change how they are computed.
 """
 

@@ -13,6 +13,9 @@ handler runs again. Its outcome then changes the record, but never before the ha
 * `Retry` and `RetryAfter` leave it unmarked, and postpone its republishing.
 * `DeadLetter`, and whatever the policy decides, reach the record only through `observe`, and earn no receipt.
 
+Bodies that differ only in their JSON formatting are the same. A process remembers the receipts of its last 10,000
+records. Its copies of a message wait for each other, and that wait counts towards `concurrency` and `within`.
+
 For example, the consumer "billing" gets two copies of record 7 at once, in one process. The second waits while the
 first is handled. The handler returns `Ack`, so the record is marked and gets billing's receipt. The second copy finds
 both, and is acknowledged without a call of the handler. The consumer "shipping" then gets its own copy. The record is

@@ -20,6 +20,7 @@ import relaying
 import service
 import shipping
 import signup
+import syncing
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.pool import NullPool
 from store import models, worker
@@ -156,7 +157,7 @@ async def test_export(crash, export, postgres_broker, postgres_connection, monke
 
     monkeypatch.setattr(exports, "write_page", write_page)
     async with exports.app.testing(crash=crash, broker=postgres_broker) as test:
-        await exports.request_export("ada", export)
+        await exports.app.publish(exports.RUN_EXPORT, export)
         await test.finished()
     assert without_repeats(written) == [1, 2]
     assert rows(postgres_connection, "SELECT state, done FROM exports") == [("finished", 2)]
@@ -170,9 +171,23 @@ async def test_failing_export(crash, export, postgres_broker, postgres_connectio
 
     monkeypatch.setattr(exports, "write_page", write_page)
     async with exports.app.testing(crash=crash, broker=postgres_broker) as test:
-        await exports.request_export("ada", export)
+        await exports.app.publish(exports.RUN_EXPORT, export)
         await test.finished()
     assert rows(postgres_connection, "SELECT state, done FROM exports") == [("failed", 0)]
+
+
+@pytest.mark.trio
+async def test_limits(crash, monkeypatch):
+    uploaded = []
+
+    async def upload(contact_id):
+        uploaded.append(contact_id)
+
+    monkeypatch.setattr(syncing, "upload", upload)
+    async with syncing.app.testing(crash=crash) as test:
+        await syncing.request_sync("ada", 7)
+        await test.finished()
+    assert without_repeats(uploaded) == [7]
 
 
 @pytest.mark.asyncio
