@@ -77,6 +77,11 @@ class AmqpBroker(BaseBroker):
     ) -> AmqpSource:
         """Create a source that consumes from a queue. This does no I/O.
 
+        A worker takes precautions if a RabbitMQ queue has a length limit among its arguments. Without a dead-letter
+        exchange, a paused worker keeps its messages, and retries that would fill more than half of the queue skip their
+        delays, unless they are uncounted. Skipping needs `max_attempts` and `dead_letter`. A job that cannot skip
+        delays holds only 100 retries if the queue limits its bytes or takes fewer than about 2,000 messages.
+
         Args:
             name: The queue name. The address is `/queues/<name>` on RabbitMQ, and the name itself on other brokers.
             delays: Where a message waits during a `RetryAfter` delay: `Copies`, `Hold`, `Native`, `Scheduled` or

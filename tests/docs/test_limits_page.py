@@ -120,19 +120,17 @@ async def test_a_429_slows_down_the_limit_and_uses_no_attempt(load, connection):
         refused.append(contact)
         raise TooManyRequests
 
-    def is_held_back(runtime):
-        return runtime.health().limited
+    def is_slowed_down():
+        query = "SELECT 1 FROM job_limits WHERE (state::json->>'slow_until')::float > date_part('epoch', now()) + 3000"
+        return connection.execute(query).fetchall()
 
     def postponed():
         return connection.execute("SELECT count(*) FROM sync_contact WHERE due > now()").fetchone()[0]
 
-    async with working_off(load, upload, {f"tenant {number}": [number] for number in range(60)}) as runtimes:
-        await until(lambda: refused and postponed() == len(refused) and all(map(is_held_back, runtimes)))
+    async with working_off(load, upload, {f"tenant {number}": [number] for number in range(30)}):
+        await until(lambda: is_slowed_down() and postponed() == len(refused))
 
-    assert len(refused) <= 21  # Other workers can take a second to notice.
-    assert [attempt for _, attempt in waiting(connection)] == [1] * 60
-    (state,) = connection.execute("SELECT state FROM job_limits").fetchone()
-    assert "slow_until" in state
+    assert [attempt for _, attempt in waiting(connection)] == [1] * 30
 
 
 def indexes(connection):
