@@ -41,6 +41,7 @@ PANELS: Final = {
 SECTIONS: Final = {
     "summary": f"({'|'.join(SUMMARY)})$",
     "metrics": "amqp-metrics|app-trio-log-jobs",
+    "limits": r"app-(limit|keys)|sqlite-fair",
     "ordered": r"\w+-ordered",
     "options": (
         r"\w+-dead-letters|postgres-publish-notify|app-insert-commits|.*-async-commit|memory-(serial|app)"
@@ -61,6 +62,12 @@ SECTIONS: Final = {
     "tables": "postgres|import-postgres|mysql|sqlite",
 }
 """A case belongs to the first section whose pattern matches the start of its name."""
+
+LIMITS_IN_BRIEF: Final = """\
+Three workers with 50 ms jobs use {limit_ours}% of a `Limit` of 10, or {keys_ours}% with `per_key`; pgqueuer uses {limit_peer}%.
+Including the server, they need {limit_cpu} and {keys_cpu} times its CPU time. With 10,000 keys and 10 ms handlers,
+fair jobs reach {fair} of a plain job's rate, and ordered jobs {ordered}."""
+"""What the manual says about the section `limits`, whose tables are in diagnostics.md."""
 
 _BLOCK: Final = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end generated -->)", re.DOTALL)
 _SHORT_UNITS: Final = {RATE: "msg/s", CPU: "CPU µs"}
@@ -97,6 +104,7 @@ def render(page: str, results: list[Result]) -> str:
     grouped = sections(results)
     blocks = {name: _section(rows) for name, rows in grouped.items()}
     blocks.update(summary=_summary(grouped["summary"]), environment=_environment(results), misses=_misses(results))
+    blocks["limits-in-brief"] = _limits_in_brief(grouped["limits"])
     return _BLOCK.sub(lambda match: f"{match[1]}\n{blocks[match[2]]}\n\n{match[3]}", page)
 
 
@@ -141,6 +149,23 @@ def _section(results: list[Result]) -> str:
         ]
         tables.append(_table(["Case", "Peer", f"Ours, {unit}", "Theirs", "Ratio"], 2, rows))
     return "\n\n".join(tables) or "No results are recorded."
+
+
+def _limits_in_brief(results: list[Result]) -> str:
+    by_case = {each.case: each for each in results}
+    try:
+        figures = {
+            "limit_ours": f"{by_case['app-limit'].ours:.0f}",
+            "limit_peer": f"{by_case['app-limit'].peer:.0f}",
+            "keys_ours": f"{by_case['app-limit-keys'].ours:.0f}",
+            "limit_cpu": number(1 / by_case["app-limit-cpu"].ratio),
+            "keys_cpu": number(1 / by_case["app-limit-keys-cpu"].ratio),
+            "fair": number(by_case["app-keys-fair"].ratio),
+            "ordered": number(by_case["app-keys-ordered"].ratio),
+        }
+    except KeyError:
+        return "No results are recorded."
+    return LIMITS_IN_BRIEF.format(**figures)
 
 
 def _misses(results: list[Result]) -> str:

@@ -13,8 +13,10 @@ import attrs
 from benchmarks.stopwatch import Timing
 
 RATE: Final = "messages per second"
-"""The only unit in which a higher figure is better."""
+SHARE: Final = "% of the limit"
 CPU: Final = "µs of CPU per message"
+TOTAL_CPU: Final = "µs of CPU per job, with the server"
+_HIGHER_IS_BETTER: Final = (RATE, SHARE)
 
 
 @attrs.frozen
@@ -37,7 +39,7 @@ class Result:
     def of(cls, case: str, peer_name: str, unit: str, ours: list[Timing | float], peer: list[Timing | float]) -> Result:
         """Summarize paired rounds."""
         rounds = {"ours": _figures(ours, unit), "peer": _figures(peer, unit)}
-        rounds["ratio"] = [a / b if unit == RATE else b / a for a, b in zip(*rounds.values(), strict=True)]
+        rounds["ratio"] = [a / b if unit in _HIGHER_IS_BETTER else b / a for a, b in zip(*rounds.values(), strict=True)]
         secondary = None
         if isinstance(ours[0], Timing):
             other = CPU if unit == RATE else RATE

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 import attrs
 
 from benchmarks.result import RATE, Result
-from benchmarks.stopwatch import Delays, Timing
+from benchmarks.stopwatch import Delays, Timing, Usage
 
 BODY: Final = b"x" * 100
 TEXT: Final = BODY.decode()
@@ -25,7 +25,8 @@ ROUND_TIMEOUT: Final = 180
 MIN_ROUNDS: Final = 3
 UNLIMITED: Final = math.inf
 
-Round: TypeAlias = Callable[[], Timing | Delays | float]
+Figures: TypeAlias = Timing | Delays | Usage | float
+Round: TypeAlias = Callable[[], Figures]
 """Prepares and measures one round of one side. A float is already in the comparison's unit."""
 
 
@@ -57,7 +58,7 @@ class Comparison:
         ours, peers = self.alternate(chosen, on_error)
         return [Result.of(peer.case, peer.name, self.unit, ours, rounds) for peer, rounds in peers.items()]
 
-    def our_round(self) -> Timing | Delays | float:
+    def our_round(self) -> Figures:
         """Measure one round of ours, within the time limit."""
         return _run(self.ours)
 
@@ -83,7 +84,7 @@ class Comparison:
         return ours, peers
 
 
-def _run(side: Round) -> Timing | Delays | float:
+def _run(side: Round) -> Figures:
     gc.collect()
     # The peers block in threads and in several event loops. Only a signal interrupts all of them.
     previous = signal.signal(signal.SIGALRM, _time_out)

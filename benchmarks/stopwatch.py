@@ -5,8 +5,12 @@ from __future__ import annotations
 import itertools
 import time
 from statistics import median, quantiles
+from typing import TypeAlias
 
 import attrs
+
+Call: TypeAlias = tuple[float, float]
+"""When a handler call started and ended, on the monotonic clock that all processes share."""
 
 
 class Stopwatch:
@@ -56,6 +60,28 @@ class Delays:
     def of(cls, seconds: list[float], idle_cpu: float = 0) -> Delays:
         """Summarize each message's delay."""
         return cls(median(seconds) * 1e3, quantiles(seconds, n=100, method="inclusive")[-1] * 1e3, idle_cpu)
+
+
+@attrs.frozen
+class Usage:
+    """What one side made of a limit in one round."""
+
+    percent: float
+    """The part of the slots' time that handler calls filled."""
+    cpu: float
+    """Microseconds of CPU time for each call, in the workers and the server together."""
+
+    @classmethod
+    def of(cls, calls: list[Call], *, slots: int, began: float, ended: float, cpu: float) -> Usage:
+        """Summarize the time from `began` to `ended`, which cost `cpu` seconds. Fail if the limit was ever exceeded."""
+        changes = sorted([(start, 1) for start, _ in calls] + [(end, -1) for _, end in calls])
+        most = max(itertools.accumulate(change for _, change in changes))
+        assert most <= slots, f"{most} calls ran at once under a limit of {slots}"
+        assert max(start for start, _ in calls) > ended, "the backlog ran out during the measurement"
+        busy = sum(max(min(end, ended) - max(start, began), 0) for start, end in calls)
+        count = sum(began <= start < ended for start, _ in calls)
+        assert count, "no call started during the measurement"
+        return cls(percent=100 * busy / (slots * (ended - began)), cpu=1e6 * cpu / count)
 
 
 class JobTimer:

@@ -47,6 +47,10 @@ RATIOS: Final = {
     "app-django": 2,
     "app-start(-create)?": 1 / 3,  # at most 3 times as long
     "app-idle": 1 / 1.5,  # at most 1.5 times the CPU time
+    "app-limit(-keys)?": 1,
+    "app-limit(-keys)?-cpu": 2,  # at most half of the CPU time
+    "app-keys-(fair|ordered)": 0.85,
+    "app-keys-(fair|ordered)-empty": 0.6,
     "jobs-delete": 0.1,
     "jobs-delete-memory": 0.95,  # the same memory, within 5%
     "jobs-lookup": 0.5,
@@ -78,7 +82,8 @@ RATIOS: Final = {
     "sqlite-lease-32": 0.7,
     "sqlite-lease-10-huey": 2,
     "sqlite-scheduled": 0.5,
-    "sqlite-ordered|mysql-ordered-(mariadb|mysql)": 0.25,
+    "sqlite-(ordered|fair)": 0.4,
+    "mysql-ordered-(mariadb|mysql)": 0.25,
     r"\w+-ordered-hot.*": 0.5,
     ".*-firm-queue": 5,
     r"\w+-dead-letters.*": 0.33,

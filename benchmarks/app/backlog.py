@@ -59,27 +59,32 @@ def fill(database: Database, program: Program, count: int, *, jobs: int, **optio
     database.analyze(_tables(program, jobs))
 
 
-def wait_for_calls(worker: Worker, count: int) -> None:
-    """Wait until the worker has made this many handler calls."""
+def _calls(workers: Sequence[Worker]) -> int:
+    return sum(worker.progress()["calls"] for worker in workers)
+
+
+def wait_for_calls(workers: Sequence[Worker], count: int) -> None:
+    """Wait until the workers together have made this many handler calls."""
     deadline = time.monotonic() + ROUND_TIMEOUT
-    while (calls := worker.progress()["calls"]) < count:
-        assert time.monotonic() < deadline, f"the worker made only {calls} of {count} calls"
+    while (calls := _calls(workers)) < count:
+        assert time.monotonic() < deadline, f"the workers made only {calls} of {count} calls"
         time.sleep(POLL_INTERVAL)
 
 
-def finished(database: Database, program: Program, worker: Worker, count: int, *, jobs: int) -> float:
+def finished(database: Database, program: Program, workers: Sequence[Worker], count: int, *, jobs: int) -> float:
     """Wait until no message is left, check that they took `count` successful calls, and return the Unix time."""
     tables = _tables(program, jobs)
     # Asking the database all along would burden the side with more tables.
-    wait_for_calls(worker, count)
+    wait_for_calls(workers, count)
     ended = time.time()
     deadline = ended + ROUND_TIMEOUT
     while _has_rows(database, tables, program.unfinished):
         assert ended < deadline, f"{program.name} left messages unfinished"
-        worker.check()
+        for worker in workers:
+            worker.check()
         time.sleep(POLL_INTERVAL)
         ended = time.time()
-    assert worker.progress()["calls"] == count, "a message was handled twice"
+    assert _calls(workers) == count, "a message was handled twice"
     if not program.table:
         assert not _has_rows(database, [f"dead_{table}" for table in tables]), "a message became a dead letter"
     return ended
@@ -89,7 +94,7 @@ def check_every_job_works(database: Database, worker: Worker, *, jobs: int, **op
     """Publish a message to each job of a running app, and wait until all are finished."""
     earlier_calls = worker.progress()["calls"]
     APP.run("fill", database.url, count=jobs, jobs=jobs, create=False, **options)
-    finished(database, APP, worker, earlier_calls + jobs, jobs=jobs)
+    finished(database, APP, [worker], earlier_calls + jobs, jobs=jobs)
 
 
 def rate(new_database: NewDatabase, program: Program, **options: Any) -> float:
@@ -109,6 +114,6 @@ def timing(
             url = stack.enter_context(delayed(url, ROUND_TRIP))
         with program.worker("work", url, jobs=jobs, warm_up=warm_up, **options) as worker:
             worker.signal()
-            ended = finished(database, program, worker, count, jobs=jobs)
+            ended = finished(database, program, [worker], count, jobs=jobs)
             progress = worker.progress()
             return Timing.of(count - warm_up, progress["cpu"] - progress["cpu_before"], ended - progress["began"])

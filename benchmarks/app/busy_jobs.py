@@ -47,7 +47,7 @@ def _median_pickup(new_database: NewDatabase, count: int, *, jobs: int) -> float
         fill(database, APP, PICKUP_BACKLOG, jobs=jobs)
         with APP.worker("work", far, jobs=jobs, concurrency=HANDLERS, seconds=WORK, quiet=True) as worker:
             worker.signal()
-            wait_for_calls(worker, CALLS_BEFORE_PICKUP)
+            wait_for_calls([worker], CALLS_BEFORE_PICKUP)
             calls_before = worker.progress()["calls"]
             APP.run("publish", database.url, gaps=gaps)
             seconds = [worker.read() for _ in gaps]

@@ -35,7 +35,7 @@ def sessions(url: str, program: Program) -> float:
         before = _sessions_so_far(database)
         with program.worker("work", url, jobs=1, warm_up=0, concurrency=CONCURRENCY) as worker:
             worker.signal()
-            finished(database, program, worker, JOBS, jobs=1)
+            finished(database, program, [worker], JOBS, jobs=1)
         return _sessions_so_far(database) - before
 
 

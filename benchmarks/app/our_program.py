@@ -4,21 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 import threading
 import time
 from contextlib import ExitStack, redirect_stderr
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeAlias
 
 import trio
 
 from actors import App, Job
 from benchmarks.app.messages import EMAIL, QUIET_JOB, Email, job_names
+from benchmarks.app.slots import open_record, recorded
 from benchmarks.sql import program
 from links.sql import SqlBroker
 from settlement import Delivery
+
+Kind: TypeAlias = Literal["plain", "fair", "ordered"]
 
 ORDERED_EVERY: Final = 5
 """With `some_ordered`, one in this many jobs is ordered."""
@@ -34,9 +38,10 @@ class Stamped:
 QUIET: Final = Job(QUIET_JOB, Stamped)
 
 
-def _declare(jobs: int, *, some_ordered: bool = False) -> list[Job[Email]]:
+def _declare(jobs: int, *, kind: Kind = "plain", some_ordered: bool = False) -> list[Job[Email]]:
+    options: dict[str, Any] = {"fair": True} if kind == "fair" else {}  # Under `--against`, a release may lack it.
     return [
-        Job(name, Email, ordered=some_ordered and number % ORDERED_EVERY == 0)
+        Job(name, Email, ordered=kind == "ordered" or (some_ordered and number % ORDERED_EVERY == 0), **options)
         for number, name in enumerate(job_names(jobs))
     ]
 
@@ -51,15 +56,31 @@ async def _consume(app: App[None], *, log_jobs: bool) -> None:
         await runtime.finished()
 
 
-def fill(url: str, count: int, *, jobs: int = 1, some_ordered: bool = False, create: bool = True) -> None:
-    declared = _declare(jobs, some_ordered=some_ordered)
+def fill(
+    url: str,
+    count: int,
+    *,
+    jobs: int = 1,
+    kind: Kind = "plain",
+    keys: int = 0,
+    some_ordered: bool = False,
+    create: bool = True,
+) -> None:
+    """With `keys`, the messages are divided evenly among that many keys, in a random order."""
+    declared = _declare(jobs, kind=kind, some_ordered=some_ordered)
+    messages = [EMAIL] * (count // jobs)
+    options: dict[str, Any] = {}
+    if keys:
+        messages = [replace(EMAIL, customer=number % keys) for number in range(len(messages))]
+        random.Random(1).shuffle(messages)  # noqa: S311 -- not cryptography
+        options["key"] = lambda email: f"customer-{email.customer}"
     app = App(SqlBroker(url))
     app.add(QUIET, *declared)
 
     async def main() -> None:
         async with app.open(consume=False, create=create):
             for job in declared:
-                await app.publish_many(job, [EMAIL] * (count // jobs))
+                await app.publish_many(job, messages, **options)
 
     trio.run(main)
 
@@ -89,6 +110,7 @@ def work(
     concurrency: int | None = None,
     seconds: float = 0,
     runs_on: Literal["trio", "asyncio", "threads"] = "trio",
+    kind: Kind = "plain",
     some_ordered: bool = False,
     quiet: bool = False,
     job_log: str | None = None,
@@ -121,7 +143,7 @@ def work(
     if concurrency is not None:
         options["concurrency"] = concurrency // jobs
     app = App(SqlBroker(url), loop="asyncio" if runs_on == "asyncio" else "trio")
-    for job in _declare(jobs, some_ordered=some_ordered):
+    for job in _declare(jobs, kind=kind, some_ordered=some_ordered):
         app.handle(job, **options)(handler)
     if quiet:
         app.handle(QUIET)(_report_arrival)
@@ -140,6 +162,28 @@ def work(
             uvloop.run(consume())
         else:
             trio.run(consume)
+
+
+def limited(url: str, *, slots: int, per_key: bool, seconds: float, record: str) -> None:
+    """Consume one job under a limit that all workers share, and append each call to the file `record`."""
+    from actors import Limit  # noqa: PLC0415 -- `--against` runs the other roles on releases without it
+
+    (job,) = _declare(1, kind="fair" if per_key else "plain")
+    app = App(SqlBroker(url))
+
+    @app.handle(job, concurrency=slots, limited_by=Limit("slots", concurrency=slots, per_key=per_key))
+    async def handle(_delivery: Delivery[Email]) -> None:
+        with recorded(file):
+            progress.tick()
+            await trio.sleep(seconds)
+
+    async def main() -> None:
+        async with app.open(create=True) as runtime:  # `fill` has no limit, so it did not create a limit's tables.
+            await runtime.finished()
+
+    progress = program.serve()
+    with open_record(record) as file:
+        trio.run(main)
 
 
 def start(url: str, *, jobs: int, create: bool) -> None:
@@ -170,4 +214,4 @@ def start(url: str, *, jobs: int, create: bool) -> None:
 
 
 if __name__ == "__main__":
-    program.run(fill, publish, listen, work, start)
+    program.run(fill, publish, listen, work, limited, start)

@@ -12,6 +12,7 @@ import uvloop
 from pgqueuer import AsyncpgDriver, PgQueuer, Queries
 
 from benchmarks.app.messages import EMAIL, Email, job_names
+from benchmarks.app.slots import open_record, recorded
 from benchmarks.sql import program
 
 
@@ -38,5 +39,22 @@ async def work(url: str, *, jobs: int, warm_up: int, concurrency: int, seconds: 
     await worker.run(batch_size=largest_batch, max_concurrent_tasks=concurrency)
 
 
+async def limited(url: str, *, slots: int, seconds: float, record: str) -> None:
+    """Consume one job under a limit that all workers share, and append each call to the file `record`."""
+    progress = program.serve()
+    worker = PgQueuer(AsyncpgDriver(await asyncpg.connect(url)))
+    (name,) = job_names(1)
+
+    @worker.entrypoint(name, concurrency_limit=slots)
+    async def handle(job: Any) -> None:
+        Email(**json.loads(job.payload))
+        with recorded(file):
+            progress.tick()
+            await asyncio.sleep(seconds)
+
+    with open_record(record) as file:
+        await worker.run()
+
+
 if __name__ == "__main__":
-    uvloop.run(program.run(fill, work))
+    uvloop.run(program.run(fill, work, limited))

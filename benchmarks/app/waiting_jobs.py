@@ -64,7 +64,7 @@ def deletion_rate(url: str, delete: Callable[[str], int], rows: int) -> float:
         workers = [stack.enter_context(start()) for _ in range(WORKERS)]
         for worker in workers:
             worker.signal()
-            wait_for_calls(worker, HANDLERS)
+            wait_for_calls([worker], HANDLERS)
         began = time.perf_counter()
         deleted = delete(url)
         elapsed = time.perf_counter() - began

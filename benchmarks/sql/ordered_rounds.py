@@ -14,7 +14,7 @@ import trio
 
 from actors import Subscription, open_runtime
 from benchmarks.drive import POLICY, handle, until_finished
-from benchmarks.rounds import BODY, Comparison, Peer
+from benchmarks.rounds import BODY, MIN_ROUNDS, Comparison, Peer
 from benchmarks.stopwatch import Stopwatch, Timing
 from links.sql import SqlBroker, Table
 from settlement import OutgoingMessage
@@ -26,20 +26,21 @@ CONCURRENCY: Final = 32
 Execute = Callable[[str], object]
 
 
-def refill(url: str, execute: Execute, keys: list[str], *, ordered: bool) -> Table[Any]:
+def refill(url: str, execute: Execute, keys: list[str], *, ordered: bool, fair: bool = False) -> Table[Any]:
     """Create the table again, with a message for each of the keys."""
-    table = Table.standard("jobs", ordered=ordered)
+    options: dict[str, Any] = {"fair": True} if fair else {}  # Under `--against`, a release may lack it.
+    table = Table.standard("jobs", ordered=ordered, **options)
     execute("DROP TABLE IF EXISTS jobs")
     trio.run(_fill, url, table, keys)
     execute("ANALYZE TABLE jobs" if url.startswith(("mysql", "mariadb")) else "ANALYZE jobs")
     return table
 
 
-def consume(url: str, execute: Execute, count: int, *, ordered: bool, hot: int = 0) -> Timing:
+def consume(url: str, execute: Execute, count: int, *, ordered: bool, fair: bool = False, hot: int = 0) -> Timing:
     """Fill a new table, and time the first `count` messages. Each key has the same number of them."""
     keys, stopwatch = [f"customer-{number % KEYS}" for number in range(count)], Stopwatch()
     random.Random(1).shuffle(keys)  # noqa: S311 -- not cryptography
-    table = refill(url, execute, ["customer-5000-hot"] * hot + keys, ordered=ordered)
+    table = refill(url, execute, ["customer-5000-hot"] * hot + keys, ordered=ordered, fair=fair)
     trio.run(_consume, url, table, count, stopwatch)
     return stopwatch.timing(count)
 
@@ -60,6 +61,12 @@ async def _consume(url: str, table: Table[Any], count: int, stopwatch: Stopwatch
         stopwatch()
         await until_finished(runtime, "jobs", count)
         stopwatch()
+
+
+def fair_case(case: str, url: str, execute: Execute, versions: dict[str, str], *, quick: bool) -> Comparison:
+    """Compare a fair table with a plain one, as `cases` does for an ordered table."""
+    run = partial(consume, url, execute, KEYS if quick else 3 * KEYS, ordered=False)
+    return Comparison(partial(run, fair=True), [Peer(case, "ours, a plain table", run)], MIN_ROUNDS, versions=versions)
 
 
 def cases(

@@ -1,4 +1,4 @@
-"""`sqlite-ordered*`: see `benchmarks.sql.ordered_rounds`."""
+"""`sqlite-ordered*` and `sqlite-fair`: see `benchmarks.sql.ordered_rounds`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 from benchmarks.rounds import Comparison
-from benchmarks.sql.ordered_rounds import cases
+from benchmarks.sql.ordered_rounds import cases, fair_case
 
 
 def comparisons(*, quick: bool) -> Iterator[Comparison]:
@@ -20,4 +20,7 @@ def comparisons(*, quick: bool) -> Iterator[Comparison]:
             with closing(sqlite3.connect(path, isolation_level=None)) as connection:
                 connection.execute(statement)
 
-        yield from cases("sqlite", "", f"sqlite:///{path}", execute, {"SQLite": sqlite3.sqlite_version}, quick=quick)
+        url = f"sqlite:///{path}"
+        versions = {"SQLite": sqlite3.sqlite_version}
+        yield from cases("sqlite", "", url, execute, versions, quick=quick)
+        yield fair_case("sqlite-fair", url, execute, versions, quick=quick)

@@ -9,11 +9,12 @@ import attrs
 import pytest
 
 from benchmarks import main, page, targets
+from benchmarks.app.slots import LimitComparison
 from benchmarks.postgres.programs import GRAPHILE, RIVER
 from benchmarks.result import CPU, RATE, Result, load
 from benchmarks.rounds import Comparison, Peer
 from benchmarks.sql.pickup_rounds import Pickup
-from benchmarks.stopwatch import Delays, Timing
+from benchmarks.stopwatch import Delays, Timing, Usage
 from tests.servers.packages import Unavailable
 
 RESULTS = load(page.RESULTS)
@@ -142,6 +143,35 @@ def test_pickup_compares_each_figure_with_the_best_peer_that_ran(monkeypatch):
     assert measure("x-p99") == {"x-p99": ("steady, best of 2", 1.25)}
     assert failed == ["x-broken"]
     assert measure("x")["x"] == ("quick, best of 2", 0.5)
+
+
+def test_the_use_of_a_limit_counts_only_the_measured_time():
+    calls = [(0, 2), (2, 3), (0, 1.5), (4, 6), (6, 7)]
+    assert Usage.of(calls, slots=2, began=1, ended=5, cpu=3) == Usage(percent=100 * 3.5 / 8, cpu=1.5e6)
+
+
+@pytest.mark.parametrize(
+    ("calls", "error"),
+    [
+        ([(2, 3), (6, 9), (7, 9), (8, 9)], "3 calls ran at once under a limit of 2"),
+        ([(2, 3)], "the backlog ran out"),
+        ([(6, 7)], "no call started"),
+    ],
+)
+def test_a_round_fails_if_it_exceeds_its_limit_or_measures_no_work(calls, error):
+    with pytest.raises(AssertionError, match=error):
+        Usage.of(calls, slots=2, began=1, ended=5, cpu=3)
+
+
+def test_more_of_a_limit_wins_and_more_cpu_time_loses(monkeypatch):
+    monkeypatch.setattr("benchmarks.rounds._run", lambda side: side())  # pytest-timeout needs SIGALRM
+    comparison = LimitComparison(lambda: Usage(90, 400), [Peer("x", "other", lambda: Usage(60, 100))], 3)
+
+    def measure(prefix):
+        return {each.case: each.ratio for each in comparison.measure(prefix, pytest.fail)}
+
+    assert measure("x") == {"x": 1.5, "x-cpu": 0.25}
+    assert measure("x-cpu") == {"x-cpu": 0.25}
 
 
 @pytest.mark.parametrize(("program", "tool"), [(GRAPHILE, "node"), (RIVER, "go")])
