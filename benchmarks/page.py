@@ -64,7 +64,7 @@ SECTIONS: Final = {
 """A case belongs to the first section whose pattern matches the start of its name."""
 
 LIMITS_IN_BRIEF: Final = """\
-Three workers with 50 ms jobs use {limit_ours}% of a `Limit` of 10, or {keys_ours}% with `per_key`; pgqueuer uses {limit_peer}%.
+Three workers with 50 ms jobs use {used}% of a `Limit` of 10, or {keys_used}% with `per_key`; pgqueuer uses {theirs}%.
 Including the server, they need {limit_cpu} and {keys_cpu} times its CPU time. With 10,000 keys and 10 ms handlers,
 fair jobs reach {fair} of a plain job's rate, and ordered jobs {ordered}."""
 """What the manual says about the section `limits`, whose tables are in diagnostics.md."""
@@ -155,9 +155,9 @@ def _limits_in_brief(results: list[Result]) -> str:
     by_case = {each.case: each for each in results}
     try:
         figures = {
-            "limit_ours": f"{by_case['app-limit'].ours:.0f}",
-            "limit_peer": f"{by_case['app-limit'].peer:.0f}",
-            "keys_ours": f"{by_case['app-limit-keys'].ours:.0f}",
+            "used": f"{by_case['app-limit'].ours:.0f}",
+            "theirs": f"{by_case['app-limit'].peer:.0f}",
+            "keys_used": f"{by_case['app-limit-keys'].ours:.0f}",
             "limit_cpu": number(1 / by_case["app-limit-cpu"].ratio),
             "keys_cpu": number(1 / by_case["app-limit-keys-cpu"].ratio),
             "fair": number(by_case["app-keys-fair"].ratio),

@@ -33,7 +33,7 @@ def rate(new_database: NewDatabase, calls: int, *, kind: str, seconds: float) ->
 
 def comparisons(*, quick: bool) -> Iterator[Comparison]:
     with postgresql() as (url, versions):
-        for suffix, seconds, calls in (("", WORK, 6_000), ("-empty", 0, 10_000)):
+        for suffix, seconds, calls in (("", WORK, 5_000), ("-empty", 0, 8_000)):
             side = partial(rate, partial(emptied, url), calls // 4 if quick else calls, seconds=seconds)
             for kind in ("fair", "ordered"):
                 peer = Peer(f"app-keys-{kind}{suffix}", "ours, a plain job", partial(side, kind="plain"))

@@ -64,7 +64,7 @@ def usage(
 def comparisons(*, quick: bool) -> Iterator[Comparison]:
     with postgresql() as (url, versions):
         side = partial(usage, partial(emptied, url))
-        window = 2 if quick else 5
+        window = 2 if quick else 4
         theirs = partial(side, PGQUEUER, window, {})
         for case, per_key in (("app-limit", False), ("app-limit-keys", True)):
             fill_options = {"kind": "fair", "keys": 1} if per_key else {}
