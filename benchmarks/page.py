@@ -64,7 +64,7 @@ SECTIONS: Final = {
 """A case belongs to the first section whose pattern matches the start of its name."""
 
 LIMITS_IN_BRIEF: Final = """\
-Three workers with 50 ms jobs use {used}% of a `Limit` of 10, or {keys_used}% with `per_key`; pgqueuer uses {theirs}%.
+Three workers use {used}% of a `Limit`, or {keys_used}% with `per_key`; pgqueuer uses {theirs}%.
 Including the server, they need {limit_cpu} and {keys_cpu} times its CPU time. With 10,000 keys and 10 ms handlers,
 fair jobs reach {fair} of a plain job's rate, and ordered jobs {ordered}."""
 """What the manual says about the section `limits`, whose tables are in diagnostics.md."""
