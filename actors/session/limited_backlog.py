@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence, Sized
 from typing import Any, Final
 
 import trio
@@ -35,6 +35,10 @@ EMPTY_AFTER: Final = 0.08
 """The seconds after which a link that has received nothing is taken to have an empty queue."""
 RECENT: Final = 0.25
 """The link may receive as many messages ahead as the job has started in this many seconds."""
+GATHER: Final = 0.1
+"""The most seconds for which a settlement waits for others, while enough messages are waiting for the limit."""
+GATHER_FOR_KEYS: Final = 0.002
+"""The same under a limit for each key, where the settlement is what frees the slot."""
 
 
 class LimitedBacklog(Backlog):
@@ -214,6 +218,28 @@ class LimitedBacklog(Backlog):
         wanted = len(self._starts) + size
         # Waiting until half of them have started saves claims.
         return wanted - waiting if waiting < size or waiting <= wanted // 2 else 0
+
+    # --- settling
+
+    async def gather(self, settlements: Sized) -> None:
+        """Wait briefly while further settlements are likely to join these. Cancellation: no effect.
+
+        Under a limit, calls end one by one, and a transaction for each would cost more than all the rest of their work.
+        """
+        longest = GATHER_FOR_KEYS if self._admission.has_deadlines else GATHER
+        if not self._may_gather(len(settlements)):
+            return
+        with trio.move_on_after(longest):
+            while self._may_gather(len(settlements)):
+                await self._capacity.changed()
+
+    def _may_gather(self, settlements: int) -> bool:
+        """Return whether calls are running, and the limit would not be left idle if their settlements were awaited."""
+        waiting = len(self._ready)
+        running = self._capacity.taken - len(self) - settlements
+        if running <= 0 or self.closed:
+            return False
+        return self._admission.has_deadlines or waiting > max(running // 2, self._batch_size - 1)
 
     # --- deadlines
 

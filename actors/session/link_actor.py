@@ -358,8 +358,17 @@ class LinkActor:
         recorder = services.recorder
 
         to_confirmer, unconfirmed = trio.open_memory_channel[AwaitingConfirmation](math.inf)
+        gather = backlog.gather if isinstance(backlog, LimitedBacklog) and link.spreads and not serial else None
         settler = Settler(
-            link, in_flight, recorder, self._drain, to_confirmer, traits=traits, mode=source.settles, serial=serial
+            link,
+            in_flight,
+            recorder,
+            self._drain,
+            to_confirmer,
+            traits=traits,
+            mode=source.settles,
+            serial=serial,
+            gather=gather,
         )
         self._pre_settlement = pre_settlement = PreSettlement(link, in_flight, settler, services.timer, dead_letters)
         postponing_source = source if services.throttle.postpones else None

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import trio
@@ -47,7 +47,7 @@ class Settler:
 
     With `SettlementMode.ALONE`, what each sender submits is settled separately and concurrently, and so is what the
     link lists in `settle_alone` or asks for with `overlap_from`. With `serial`, a slot is freed only when its
-    settlement has been written to the connection.
+    settlement has been written to the connection. `gather` may delay a shared batch, so that more settlements join it.
     """
 
     def __init__(
@@ -61,6 +61,7 @@ class Settler:
         traits: Traits,
         mode: SettlementMode,
         serial: bool,
+        gather: Callable[[SettlementBatch], Awaitable[None]] | None = None,
     ) -> None:
         self._alone = mode is SettlementMode.ALONE
         self._link = link
@@ -71,6 +72,7 @@ class Settler:
         self._recorder = recorder
         self._confirmer = confirmer
         self._serial = serial
+        self._gather = gather
         self._mailbox, self._incoming = trio.open_memory_channel[SettlementBatch](math.inf)
         self._batch: SettlementBatch = []
         """The batch that is in the mailbox; empty if there is none."""
@@ -117,6 +119,8 @@ class Settler:
         """Settle the shared batches one after another, and start a task for each batch that was submitted apart."""
         async for batch in self._incoming:
             if batch is self._batch:
+                if self._gather is not None:
+                    await self._gather(batch)
                 self._batch = []
                 await self._settle(batch)
             else:

@@ -13,11 +13,13 @@ from links.errors import LinkRefused
 from links.memory import MemoryBroker
 from links.runtime import store_behind
 from links.sql import SqlBroker
+from links.sql.leases.link import LeaseLink
 from settlement import RetryAfter
 from settlement.shares import LimitUse, Request, Wish
 from tests.sql.contract.test_pauses import invoke
 from tests.support.own_tables import everywhere
 from tests.support.sql_databases import dialect_of, run_script
+from tests.support.sql_variants import record_calls
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.slow
@@ -200,3 +202,22 @@ async def test_rows_that_a_settlement_has_claimed_are_released_if_a_slow_down_ke
         await until(lambda: holds_only_what_it_has_received(runtime))
 
     assert site.run("SELECT MAX(attempt) FROM work") == [(1,)]
+
+
+@everywhere
+async def test_calls_that_end_one_by_one_share_a_settlement_until_few_messages_are_waiting(site, monkeypatch):
+    monkeypatch.setattr("actors.session.limited_backlog.GATHER", 3600)
+    monkeypatch.setattr("actors.session.limited_backlog.RECENT", 3600)
+    settlements = record_calls(monkeypatch, LeaseLink, "settle")
+    job = Job("work", int)
+    app = App(site.broker())
+
+    @app.handle(job, concurrency=12, limited_by=Limit("vendor", concurrency=2))
+    async def handle(delivery):
+        await trio.sleep(0.01 * (1 + delivery.message % 3))
+
+    async with app.open(create=True) as runtime:
+        await app.publish_many(job, range(60))
+        await runtime.wait_for("work", acked=60, within=PATIENCE)
+
+    assert max(len(batch) for _, batch in settlements) > 4
