@@ -125,8 +125,8 @@ class RetryAfter:
 
     Attributes:
         delay: The delay, in seconds or as a `timedelta`; stored as seconds. It starts when the runtime applies the
-            outcome. With `counted=False`, zero or less becomes one second, so the value of a `Retry-After` header
-            needs no check even if its date has passed.
+            outcome. With `counted=False`, zero or less becomes one second, so the seconds that you compute from a
+            `Retry-After` header need no check even if its date has passed. The header's text is not accepted.
         counted: If False, the next delivery has the same `attempt`, and the retry limit does not apply. Nothing then
             limits the repeats. Where the attempt cannot be given back, as on Pub/Sub, it counts, with a warning.
         slow_down: One of the limits that the handler is `limited_by`, or None. No worker then starts a message under

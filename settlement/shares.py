@@ -4,8 +4,8 @@ Each job in each process is a *holder*. It has a *share*: a number of slots, whi
 now and then a *run* of turns, in which it may start messages at the limit's rate. A process that has work calls `renew`
 about once per `TICK`, on the limit's stored `State`, and stores the result unless another process was quicker.
 
-Slots are divided evenly, as far as they are wanted. A holder gets a slot only after its previous holder has reported
-that it no longer uses it. So no answer needs to arrive for the limit to hold.
+Slots and messages are divided evenly, as far as they are wanted. A holder gets a slot only after its previous holder
+has reported that it no longer uses it. So no answer needs to arrive for the limit to hold.
 
 For example, A has all 10 slots of a limit when B asks for 8:
 
@@ -39,6 +39,8 @@ EXPIRY: Final = 30.0
 QUANTUM: Final = 2.0
 """How long a holder stays at the front of the line, if there are more holders than slots."""
 _SHORTEST_GRACE: Final = 0.025
+_LEFT_UNUSED: Final = 0.05
+"""For how long the others must have left the rate unused before a holder that yields to them gets a turn anyway."""
 
 
 @attrs.define
@@ -56,6 +58,8 @@ class Holder:
         messages: For how many messages it would like turns.
         next_call: How many of those its next call has.
         waits: Whether it has a message that the limit holds back.
+        running: How many calls it had running on average before its latest renewal.
+        yields_until: Until when it leaves the turns to others, because its latest call had several messages.
     """
 
     seen: float
@@ -68,6 +72,8 @@ class Holder:
     messages: int = 0
     next_call: int = 0
     waits: bool = False
+    running: float = 0.0
+    yields_until: float = 0.0
 
 
 @attrs.define
@@ -111,6 +117,7 @@ class Wish(NamedTuple):
         has_run: Whether a call has been running since its previous wish.
         waits: Whether it has a message that the limit holds back.
         returns_run: Whether it has used none of its latest run of turns, and never will.
+        running: How many calls it has had running on average since its previous wish.
     """
 
     in_use: int = 0
@@ -120,6 +127,7 @@ class Wish(NamedTuple):
     has_run: bool = False
     waits: bool = False
     returns_run: bool = False
+    running: float = 0.0
 
 
 class Request(NamedTuple):
@@ -178,12 +186,14 @@ class LimitUse(NamedTuple):
         waiting: The number of processes with a message that the limit holds back.
         slow_down: The seconds that are left of a slow-down, or 0.
         jobs: The names of the jobs with a message that the limit holds back.
+        running: How many of the held slots have lately had a call, on average. All those of a silent process count.
     """
 
     held: int = 0
     waiting: int = 0
     slow_down: float = 0.0
     jobs: frozenset[str] = frozenset()
+    running: int = 0
 
 
 def holder_name(process: str, job: str) -> str:
@@ -252,6 +262,7 @@ def _note_wish(state: State, name: str, wish: Wish, now: float) -> None:
     holder.messages = wish.messages
     holder.next_call = min(wish.messages, wish.size)
     holder.waits = wish.waits
+    holder.running = wish.running
 
 
 def _give_slots(limit: Limit, state: State, live: Mapping[str, Holder], request: Request, now: float) -> dict[str, int]:
@@ -313,7 +324,12 @@ def _give_turns(
     """Give a holder a run of turns if one is free. Return its number of messages, and the time until it begins."""
     holder = live[name]
     wish = request.wishes[name]
-    line = sorted((other for other in live if live[other].next_call), key=lambda other: live[other].had_turn_at)
+    wanting = sorted((other for other in live if live[other].next_call), key=lambda other: live[other].had_turn_at)
+    line = [other for other in wanting if live[other].yields_until <= now] or wanting
+    if name not in line:
+        if state.next_turn(rate) > now - _LEFT_UNUSED:
+            return 0, 0.0
+        line.append(name)
     # Room is left for those that have waited longer, because they may renew at less lucky moments.
     ahead = sum(live[other].next_call for other in line[: line.index(name)])
     earliest = now + request.lead
@@ -330,16 +346,22 @@ def _give_turns(
     state.turn_size = messages - before_last_call
     state.turn_of = name
     holder.had_turn_at = now
+    # Turns go by call. So after a batch, each of the others gets the time for as many messages.
+    holder.yields_until = 0.0
+    if state.turn_size > 1:
+        holder.yields_until = state.next_turn(rate) + (state.turn_size - 1) / rate * (len(wanting) - 1)
     return messages, start - now
 
 
 def use_of(state: State, now: float) -> LimitUse:
     """Return how full a limit is."""
-    held = sum(holder.held for holder in state.holders.values() if holder.expires > now)
+    holders = [holder for holder in state.holders.values() if holder.expires > now]
+    held = sum(holder.held for holder in holders)
+    running = sum(holder.running if now - holder.seen < SILENT else holder.held for holder in holders)
     waiting = [name.partition("/") for name, each in state.holders.items() if each.waits and now - each.seen < SILENT]
     processes = {process for process, _, _ in waiting}
     jobs = frozenset(job for _, _, job in waiting)
-    return LimitUse(held, len(processes), max(state.slow_until - now, 0.0), jobs)
+    return LimitUse(held, len(processes), max(state.slow_until - now, 0.0), jobs, min(round(running), held))
 
 
 def encode(state: State) -> str:

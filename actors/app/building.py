@@ -36,8 +36,9 @@ _DECIDED_BY_THE_JOB: Final = {
     ),
     "name": "its subscription has the job's name. To use a queue with another name, pass table= or source= to Job",
     "source": "pass source= to Job instead",
+    "fair": "pass fair=True to Job instead",
 }
-"""The arguments of a `Subscription` that `App.handle` does not take, each with what to do instead."""
+"""The arguments of a `Subscription` or `Job` that `App.handle` does not take, each with what to do instead."""
 
 
 @attrs.frozen(init=False, eq=False)
@@ -129,7 +130,7 @@ class DeclaredHandler:
         if unknown := sorted(self.options.keys() - known):
             raise TypeError(
                 f"job {self.job.name!r}: a {kind.__name__} has no option {', '.join(unknown)}; the usual ones are "
-                "concurrency, within, max_attempts and on_error"
+                "concurrency, limited_by, within, max_attempts and on_error"
             )
 
 

@@ -24,7 +24,7 @@ class LimitReport:
     Attributes:
         limit: The limit, as this process has declared it.
         holds_back: Whether the job has a message that waits for the limit.
-        slots_used: The slots that workers hold for all the limit's jobs or, with `per_key`, that the fullest key uses.
+        slots_used: The calls that are running for all the limit's jobs or, with `per_key`, the fullest key's leases.
         wait: The seconds that are left of a slow-down or, with `per_key`, the longest that a key still has to wait.
         keys_full: The number of keys that are at the limit's concurrency.
         keys_waiting: The number of keys that have to wait because of the rate or a slow-down.
@@ -123,7 +123,7 @@ def limit_reports(
 
 
 def _without_keys(limit: Limit, use: LimitUse, job: str) -> LimitReport:
-    slots_used = None if limit.concurrency is None else use.held
+    slots_used = None if limit.concurrency is None else use.running
     # A job also waits for the answer to its first request, even if the limit has room.
     may_be_used_up = limit.rate is not None or use.slow_down > 0 or use.held >= (limit.concurrency or 0)
     return LimitReport(limit, holds_back=may_be_used_up and job in use.jobs, slots_used=slots_used, wait=use.slow_down)

@@ -26,6 +26,8 @@ __all__ = ["Admission", "Keeper", "Waiting"]
 
 PATIENCE: Final = 0.5
 """The seconds for which a job at first keeps one limit's slot while it waits for another."""
+_LONG_SLOW_DOWN: Final = 600.0
+"""The seconds from which a slow-down is logged. Shorter ones are routine, but this one may be a mistake."""
 
 
 class Keeper(Protocol):
@@ -112,12 +114,12 @@ class Admission:
         self._blocked_since = math.inf
         self._patience = PATIENCE
         for share in self.shares:
-            share.call_began()
+            share.call_began(trio.current_time())
 
     def call_ended(self) -> None:
         """Free the slots of a call."""
         for share in self.shares:
-            share.call_ended()
+            share.call_ended(trio.current_time())
         self._wake()
 
     def ask(self, now: float) -> None:
@@ -139,10 +141,26 @@ class Admission:
         declared = self._declared.get(limit.name)
         if declared is None:
             self._report_unknown(limit, received)
-        elif self._slows_down and declared.per_key:
-            received.slow_down = seconds
         elif self._slows_down:
-            self.keepers[limit.name].slow_down(seconds)
+            if declared.per_key:
+                received.slow_down = seconds
+            else:
+                self.keepers[limit.name].slow_down(seconds)
+            if seconds >= _LONG_SLOW_DOWN:
+                self._report_long(declared, received, seconds)
+
+    def _report_long(self, limit: Limit, received: Received[Any], seconds: float) -> None:
+        name = self._subscription.name
+        log.warning(
+            "%s: the outcome of delivery %s slows down limit %r for %.0f s, so no worker starts a message %s until "
+            "then, even after a restart. To end that sooner, delete its row from the tables of limits",
+            name,
+            received.delivery.id,
+            limit.name,
+            seconds,
+            "with its key" if limit.per_key else "under that limit",
+            extra=log_fields(name, received.delivery),
+        )
 
     def _report_unknown(self, limit: Limit, received: Received[Any]) -> None:
         if limit.name in self._reported:

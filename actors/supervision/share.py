@@ -70,6 +70,9 @@ class Share:
         """The slots that the store keeps for this share. They exceed `_slots` while some are being given back."""
         self._peak = 0
         """The most calls that have run at once since the latest wish."""
+        self._measured_since = 0.0
+        self._call_seconds = 0.0
+        """The ends of calls less their beginnings, each in seconds after `_measured_since`."""
         self._got_slots = True
         """Whether the latest wish for slots was met, so that asking for more at once is worth a renewal."""
 
@@ -138,13 +141,15 @@ class Share:
                 self._is_latest_run_unused = False
             self._advance(1)
 
-    def call_began(self) -> None:
+    def call_began(self, now: float) -> None:
         """Occupy a slot."""
+        self._call_seconds -= now - self._measured_since
         self.running += 1
         self._peak = max(self._peak, self.running)
 
-    def call_ended(self) -> None:
+    def call_ended(self, now: float) -> None:
         """Free a slot. The share keeps it until the next renewal."""
+        self._call_seconds += now - self._measured_since
         self.running -= 1
 
     def stop(self) -> None:
@@ -213,9 +218,22 @@ class Share:
         self._used = 0
         self._has_lapsed = False
         returns_run = self._is_latest_run_unused and not self._runs
-        self._wish = Wish(in_use, wanted, messages, self._size, has_run, waits, returns_run)
+        self._wish = Wish(
+            in_use, wanted, messages, self._size, has_run, waits, returns_run, self._take_mean_running(now)
+        )
         self.is_stored = self.is_stored or bool(in_use or wanted)
         return self._wish
+
+    def _take_mean_running(self, now: float) -> float:
+        """Return how many calls have run on average since this was last called.
+
+        The present number would be too low, because a renewal often follows the end of a call.
+        """
+        elapsed = now - self._measured_since
+        mean = self.running + self._call_seconds / elapsed if elapsed > 0 else self.running
+        self._measured_since = now
+        self._call_seconds = 0.0
+        return round(mean, 2)
 
     def _wanted_turns(self, demand: Demand, now: float) -> int:
         """Return how many more turns to ask for. Turns that lapse are lost to everyone, so the number grows slowly."""

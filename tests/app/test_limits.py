@@ -232,7 +232,7 @@ async def test_waiting_is_no_failure_and_hoards_nothing(autojump_clock):
         await trio.sleep(40)
         (waiting,) = running_subscriptions(fleet.runtimes[1])
         assert waiting.waiting_for_limit == "one"
-        assert await fleet.store.use() == {"one": LimitUse(held=1, waiting=1, jobs=frozenset({"b"}))}
+        assert await fleet.store.use() == {"one": LimitUse(held=1, waiting=1, jobs=frozenset({"b"}), running=1)}
         assert not fleet.runtimes[1].health().degraded
         assert fleet.broker.unsettled("b") == 1
         await trio.sleep(15)
@@ -707,3 +707,56 @@ async def test_an_app_on_a_tests_broker_does_not_reach_its_real_limits(is_apps_d
         await app.publish(A, 1)
         await runtime.wait_for("a", acked=1, within=PATIENCE)
     assert not (tmp_path / "real.db").exists()
+
+
+@pytest.mark.parametrize("size", [5, 50])
+async def test_a_job_with_batches_and_one_without_each_get_much_of_a_shared_rate(autojump_clock, size):
+    fleet = Fleet()
+    fleet.handle(A, TWENTY_A_SECOND)
+    fleet.handle(B, TWENTY_A_SECOND, size=size)
+    fleet.fill(A, 2000)
+    fleet.fill(B, 2000)
+
+    async with fleet.open():
+        await trio.sleep(60)
+        single, batched = len(fleet.times(A)), len(fleet.times(B))
+
+    assert min(single, batched) > 0.35 * 20 * 60
+    assert single + batched > 0.9 * 20 * 60
+
+
+async def test_a_job_with_batches_uses_the_rate_that_another_job_leaves(autojump_clock):
+    fleet = Fleet()
+    fleet.handle(A, TWENTY_A_SECOND, seconds=1, concurrency=1, apps=fleet.apps[:1])
+    fleet.handle(B, TWENTY_A_SECOND, size=20)
+    fleet.fill(A, 2000)
+    fleet.fill(B, 2000)
+
+    async with fleet.open():
+        await trio.sleep(60)
+        started = len(fleet.times())
+
+    assert started > 0.8 * 20 * 60
+
+
+async def test_slots_that_wait_for_the_rate_are_not_reported_as_in_use(autojump_clock):
+    fleet = Fleet()
+    fleet.handle(A, Limit("both", concurrency=8, rate=20), seconds=0.1)
+    fleet.fill(A, 2000)
+
+    async with fleet.open():
+        await trio.sleep(10)
+        use = (await fleet.store.use())["both"]
+
+    assert 1 <= use.running <= 3
+
+
+async def test_a_long_slow_down_is_logged(autojump_clock, caplog):
+    fleet = Fleet(workers=1)
+    fleet.handle(A, ONE, outcome=lambda _: RetryAfter(86400, counted=False, slow_down=ONE))
+    fleet.fill(A, 2)
+
+    async with fleet.open():
+        await trio.sleep(10)
+
+    assert sum("slows down limit 'one' for 86400 s" in each.message for each in caplog.records) == 1

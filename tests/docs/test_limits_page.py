@@ -133,6 +133,30 @@ async def test_a_429_slows_down_the_limit_and_uses_no_attempt(load, connection):
     assert [attempt for _, attempt in waiting(connection)] == [1] * 30
 
 
+@pytest.mark.parametrize("limit", ["CRM", "TENANT"])
+async def test_deleting_a_row_ends_a_slow_down_in_running_workers(limit, load, connection):
+    uploaded = []
+    program = load()
+    query = {
+        "CRM": """INSERT INTO job_limits VALUES ('crm', 1, 1e11,
+            '{"holders": {}, "slow_until": 1e11, "turn_at": 0, "turn_size": 0, "turn_of": ""}')""",
+        "TENANT": "INSERT INTO job_limits_keys VALUES ('sync_contact', 'tenant 7', 1e11)",
+    }[limit]
+    await program.broker.create(program.broker.limits())
+    connection.execute(query)
+
+    async def upload(contact):
+        uploaded.append(contact)
+
+    async with working_off(load, upload, {"tenant 7": range(5), "tenant 8": [100]}) as runtimes:
+        await until(lambda: uploaded or any(runtime.health().limited for runtime in runtimes))
+        assert {*uploaded} <= {100}
+        connection.execute(*PAGE.blocks("sql"))
+        await until(lambda: not waiting(connection))
+
+    assert sorted(uploaded) == [*range(5), 100]
+
+
 def indexes(connection):
     return {name for (name,) in connection.execute("SELECT indexname FROM pg_indexes")}
 

@@ -409,7 +409,8 @@ class Validator:
                     f"column {table.roles[role]!r} ({role}) is nullable, so it is ignored when ordering the queue"
                     f"{cost}; declare it {catalog.declaration(role, column)}"
                 )
-        if "claim" not in spec.custom and (scan := await catalog.claim_scan(session, statements)):
+        scans_claim_index = "claim" not in spec.custom and not table.fair  # A fair claim reads the index of its turns.
+        if scans_claim_index and (scan := await catalog.claim_scan(session, statements)):
             nullable = table.retry_after is not None and table.retry_after not in statements.order
             also = " (and declare retry_after NOT NULL)" if nullable else ""
             index = await catalog.index_advice(session, schema, claim_index(table.roles, statements.order))
@@ -436,6 +437,8 @@ class Validator:
         schema = statements.schema
         if not (needed := order_indexes(statements.table, statements.order)):
             return None
+        if statements.table.fair:  # Polls still read this one.
+            needed.append(claim_index(statements.table.roles, statements.order))
         existing = await catalog.indexes(session, schema)
         missing = [index for index in needed if not any(index.is_served_by(*each) for each in existing)]
         advice = " ".join([await catalog.index_advice(session, schema, index) for index in missing])

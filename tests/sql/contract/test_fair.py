@@ -237,7 +237,8 @@ async def test_an_existing_job_is_made_fair_with_the_indexes_that_start_up_names
 
     async with app.open():
         await until(lambda: len(seen) == 3)
-    (warning,) = [each.message for each in caplog.records if "fair=True lacks an index" in each.message]
+    (warning,) = [each.message for each in caplog.records if each.levelno >= logging.WARNING]
+    assert warning.count("CREATE INDEX") == 2
     for statement in warning.partition("run: ")[2].split(";")[:-1]:
         await site.backend.alter(statement)
     caplog.clear()
