@@ -48,7 +48,14 @@ class LimitsSample(NamedTuple):
 
 
 class _Kind(IntEnum):
-    """What is counted for a subscription. `SHARED` reads all the limits without keys, for the first job with one."""
+    """What is counted for a subscription.
+
+    Attributes:
+        QUEUE: Its queue.
+        DEAD: Its dead letters.
+        KEYS: What its keys use of their limit.
+        SHARED: All the limits without keys, which are read for the first job that has one.
+    """
 
     QUEUE = 0
     DEAD = 1
