@@ -12,7 +12,7 @@ from pathlib import Path
 
 import attrs
 
-from tests.chaos import checker, outages, page, results, soak
+from tests.chaos import checker, limits, outages, page, results, soak
 from tests.chaos.backends.base import NOT_RUN
 from tests.chaos.backends.choose import open_backend
 from tests.chaos.configurations import JOBS, SERVERS, SQL_SERVERS, of_server
@@ -46,6 +46,11 @@ def parse_arguments():
         help=f"run an app with default settings under these faults instead: {', '.join(outages.OUTAGES)}",
     )
     parser.add_argument(
+        "--limits",
+        action="store_true",
+        help=f"run three workers with limits under these faults instead: {', '.join(limits.TRIALS)}",
+    )
+    parser.add_argument(
         "--json", type=Path, metavar="FILE", help="merge the results into FILE, such as tests/chaos/results.json"
     )
     parser.add_argument("--small-disk", action="store_true", help=argparse.SUPPRESS)
@@ -61,8 +66,19 @@ def parse_arguments():
         parser.error("--soak takes 1 to 600 seconds, and excludes --faults")
     if arguments.outages and (arguments.soak or arguments.json or arguments.server not in SQL_SERVERS):
         parser.error(f"--outages needs one of {', '.join(SQL_SERVERS)}, and excludes --soak and --json")
-    faults = outages.OUTAGES if arguments.outages else FAULTS
-    configurations = {each.name: each for each in JOBS} if arguments.outages else of_server(arguments.server)
+    if arguments.limits and (arguments.outages or arguments.soak or arguments.json):
+        parser.error("--limits excludes --outages, --soak and --json")
+    if arguments.limits and arguments.server not in limits.SERVERS:
+        parser.error(f"--limits needs one of {', '.join(limits.SERVERS)}")
+    faults = FAULTS
+    configurations = of_server(arguments.server)
+    if arguments.outages:
+        faults = outages.OUTAGES
+        configurations = {each.name: each for each in JOBS}
+    elif arguments.limits:
+        configurations = {each.name: each for each in limits.CONFIGURATIONS if arguments.server in each.servers}
+        chosen = choose(arguments.configurations, configurations).keys()
+        faults = {name: each for name, each in limits.TRIALS.items() if chosen & each.configurations}
     arguments.faults = choose(arguments.faults, {n: e for n, e in faults.items() if arguments.server in e.servers})
     arguments.configurations = choose(arguments.configurations, configurations)
     return arguments
@@ -104,16 +120,19 @@ def run(arguments, folder):
     return [{"server": arguments.server, **row, **run_fields} for row in rows]
 
 
-def run_outages(arguments, folder):
-    """Play each outage on a server of its own, print its figures, and return whether a check has missed."""
-    print(f"Commit {results.provenance()['commit']}\n\n{outages.HEADING}", flush=True)
+def run_separately(arguments, folder, table):
+    """Play each fault on a server of its own, and return whether a check has missed.
+
+    `table` is the module whose `HEADING` and `line` show the figures.
+    """
+    print(f"Commit {results.provenance()['commit']}\n\n{table.HEADING}", flush=True)
     misses = []
-    for name, outage in arguments.faults.items():
+    for name, fault in arguments.faults.items():
         signal.alarm(TIME_LIMIT)
         (folder / name).mkdir()
-        history = outage.play(arguments.server, arguments.configurations.values(), folder / name, arguments.seed)
+        history = fault.play(arguments.server, arguments.configurations.values(), folder / name, arguments.seed)
         cells = checker.check(history)
-        print(outages.line(history, cells), flush=True)
+        print(table.line(history, cells), flush=True)
         misses += [f"MISS {name}, {e.configuration}: {miss.reason} {miss.example}" for e in cells for miss in e.misses]
     print("", *(misses or ["No check missed."]), sep="\n")
     return bool(misses)
@@ -132,8 +151,8 @@ def main():
     folder = new_folder(f"chaos_{arguments.server.replace('-', '_')}", ROOT / ".run")
     print(f"The journals and logs stay in {folder} until this server's next run.", flush=True)
     try:
-        if arguments.outages:
-            sys.exit(run_outages(arguments, folder))
+        if arguments.outages or arguments.limits:
+            sys.exit(run_separately(arguments, folder, outages if arguments.outages else limits))
         rows = run(arguments, folder)
     except Unavailable as error:
         sys.exit(f"tests/chaos/run: {arguments.server} is unavailable: {error}")

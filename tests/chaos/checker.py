@@ -1,6 +1,7 @@
 """Judge a history. These are pure functions of the records, and none of them reads the library's ledger."""
 
 import math
+from bisect import bisect_right
 from collections import Counter
 from itertools import pairwise, zip_longest
 
@@ -26,6 +27,10 @@ RESUMING = 3.0
 """The seconds after a breaker's wait in which its link must attach, and a delivery must arrive and succeed."""
 CLEARING = 2.0
 """The seconds for which health may still show an outage after the time by which work must have resumed."""
+SHARE_EXPIRY = 30.0
+"""The seconds after which a worker that has not renewed its share of a limit loses its slots."""
+SPREADING = 1.0
+"""The seconds within which every worker obeys a slow-down, or an outage of the limits' database."""
 
 
 @attrs.frozen
@@ -228,6 +233,53 @@ class Case:
             return call.attempt + (failed_alone or (call.outcome in ("Retry", "RetryAfter") and call.counted))
 
         return [call for earlier, call in self.successive_calls() if call.attempt > highest_after(earlier)]
+
+    def limited_calls(self):
+        """Return the calls that count together under the configuration's limit, in a list for each key or for all."""
+        return [self.calls(*group) for group in by_key(self, self.publishes)] if self.configuration.is_limited else []
+
+    def may_have_lost_its_slot(self, call, time):
+        """Return whether the fault has kept a call's worker from renewing its lease or its share for long enough."""
+        episode = self.episode
+        kept = self.configuration.lease / 2 if self.configuration.tenants else SHARE_EXPIRY - SPREADING
+        is_affected = call.worker in episode.interrupts and call.start <= episode.healed
+        return is_affected and time >= max(call.start, episode.injected) + kept
+
+    def calls_at_once(self):
+        """Yield each call under a limit, and how many had a slot of it when that one had started."""
+        for calls in self.limited_calls():
+            running = []
+            for call in calls:
+                running = [each for each in running if each.end > call.start]
+                yield call, 1 + sum(not self.may_have_lost_its_slot(each, call.start) for each in running)
+                running.append(call)
+
+    def starts_in_a_second(self):
+        """Yield each call under a limit, and how many had started in the second up to and including its start."""
+        for calls in self.limited_calls():
+            starts = [call.start for call in calls]
+            for number, call in enumerate(calls, 1):
+                yield call, number - bisect_right(starts, call.start - 1)
+
+    def starts_in_slow_downs(self):
+        """Yield each call that started during a slow-down of its limit, and how many seconds into that."""
+        for calls in self.limited_calls():
+            for cause in (each for each in calls if each.slows_down):
+                for call in calls:
+                    if cause.end < call.start < cause.end + cause.delay - CLOCK_ERROR:
+                        yield call, call.start - cause.end
+
+    def longest_wait_of_a_job(self):
+        """Return the longest time after `injected` in which one of an app's jobs had a message waiting, and no call."""
+        longest = 0.0
+        for job in range(self.configuration.app_jobs):
+            own = [each for each in self.confirmed if self.configuration.job_of(each.message) == job]
+            firsts = ((min((c.start for c in self.calls(e)), default=self.episode.ended), e.end) for e in own)
+            waiting_since = math.inf
+            for (start, published), (previous, _) in pairwise([*sorted(firsts, reverse=True), (-math.inf, None)]):
+                waiting_since = min(waiting_since, published)
+                longest = max(longest, start - max(previous, waiting_since, self.episode.injected))
+        return longest
 
     def seconds_to_resume(self):
         """Return the time from the end of the fault until the first call for a further message, or infinity."""
@@ -607,6 +659,66 @@ def no_early_retry(case):
             yield Miss("no early retry", "A delayed retry came early.", example)
 
 
+def limits_hold(case):
+    slots = case.configuration.slots or math.inf
+    rate = case.configuration.rate or math.inf
+    for call, count in case.calls_at_once():
+        if count > slots:
+            yield Miss("limits", "More calls ran at once than a limit allows.", f"{count} with {call.message}")
+    for call, count in case.starts_in_a_second():
+        if count > rate + 1:
+            yield Miss("limits", "A second had more starts than a limit's rate plus one.", f"{count} to {call.message}")
+
+
+def slots_come_back(case):
+    filled, slots = case.episode.filled, case.configuration.slots
+    if filled is None or slots is None:
+        return
+    for group in by_key(case, (each for each in case.confirmed if each.kind in LONG_KINDS)):
+        running = sum(call.start <= filled < call.end for call in case.calls(*group))
+        if running < min(slots, len(group)):
+            yield Miss("limits", "Not all slots of a limit came back.", f"{running} of {slots}")
+
+
+def a_slow_down_is_obeyed(case):
+    if not case.episode.refuses_calls:
+        return
+    if not any(call.slows_down for call in case.calls(*case.publishes)):
+        yield Miss("limits", "No call met the API's refusal, so nothing was shown.")
+    for call, seconds in case.starts_in_slow_downs():
+        if seconds > SPREADING:
+            yield Miss("limits", "A call started during a slow-down.", f"{call.message} after {seconds:.1f} s")
+
+
+def waiting_for_a_limit_uses_no_attempt(case):
+    configuration, episode = case.configuration, case.episode
+    keeps_its_queue = not episode.interrupts or (episode.limits_down and configuration.limits_apart)
+    for call in case.overcharged() if configuration.is_limited and keeps_its_queue else ():
+        yield Miss("attempts", "Waiting for a limit used an attempt.", f"{call.message} on attempt {call.attempt}")
+
+
+def a_limit_waits_for_its_database(case):
+    """If the queue is in the same database, any problem of health will do, because that one is the queue's too."""
+    configuration, episode = case.configuration, case.episode
+    if not episode.limits_down:
+        return
+    for call in case.calls(*case.publishes):
+        if episode.injected + SPREADING < call.start < episode.server_starting:
+            yield Miss("limits", "A call started without the limits' database.", call.message)
+    cause = f"limit {configuration.name!r}" if configuration.limits_apart else ""
+    samples = case.samples(episode.injected + episode.notice, episode.server_starting)
+    for worker in configuration.workers:
+        named = [any(cause in problem for problem in each.problems) for each in samples if each.worker == worker]
+        if not (named and all(named)):
+            yield Miss("reports", "Health did not name the outage of the limits' database.", f"worker {worker}")
+
+
+def jobs_share_a_limit(case):
+    within = case.episode.turn_within
+    if within is not None and (seconds := case.longest_wait_of_a_job()) > within:
+        yield Miss("progress", f"A job got no call of its limit for more than {within:.0f} s.", f"{seconds:.1f} s")
+
+
 RULES = (
     nothing_lost,
     recovery,
@@ -629,4 +741,10 @@ RULES = (
     one_holder,
     a_cut_off_worker_gives_up_first,
     no_early_retry,
+    limits_hold,
+    slots_come_back,
+    a_slow_down_is_obeyed,
+    waiting_for_a_limit_uses_no_attempt,
+    a_limit_waits_for_its_database,
+    jobs_share_a_limit,
 )

@@ -69,6 +69,18 @@ class Configuration:
     """`trio`, `def` or `asyncio`, if it is one job of an app with default settings; see `JOBS`."""
     works_first: bool = False
     """Whether the handler opens its transaction only after its work."""
+    slots: int | None = None
+    """The `concurrency` of an app's limit."""
+    rate: int | None = None
+    """The `rate` of an app's limit."""
+    tenants: int = 0
+    """How many keys the messages have, if the limit is for each key. Otherwise the app's jobs share it."""
+    limits_apart: bool = False
+    """Whether the limit is in another database than the queues. One of the two is then in a SQLite file."""
+    concurrency: int = 1
+    """That of each job of an app, in each worker."""
+    work: float = 0.02
+    """The seconds that a call takes."""
     lease_length: float = LEASE
     workers: tuple = attrs.field(default=("a", "b"), converter=tuple)
 
@@ -93,6 +105,10 @@ class Configuration:
         if self.app_jobs:
             return [f"{name}.dead" for name in self.queues]
         return [self.dead_letters]
+
+    @property
+    def is_limited(self):
+        return bool(self.slots or self.rate)
 
     @property
     def max_attempts(self):
@@ -124,7 +140,8 @@ class Configuration:
 
     def key_of(self, message):
         """Return the key of a message, or None if all have that of their route."""
-        return f"key-{zlib.crc32(message.encode()) % self.keys}" if self.keys else None
+        keys = self.keys or self.tenants
+        return f"key-{zlib.crc32(message.encode()) % keys}" if keys else None
 
     @property
     def lease(self):
@@ -147,8 +164,8 @@ class Configuration:
 
     @property
     def queue_is_aside(self):
-        """Whether the queue is in a SQLite file, so that the server's faults hit only the inbox."""
-        return bool(self.claim) and self.inbox == "pool"
+        """Whether the queue is in a SQLite file, so that the server's faults hit only the inbox or the limit."""
+        return bool(self.claim) and (self.inbox == "pool" or self.limits_apart)
 
     @property
     def refunds(self):
@@ -192,6 +209,9 @@ CONFIGURATIONS = (
     Configuration("breaker-batch", SQL_SERVERS, claim="row lock", batch=True, breaker="shared"),
     Configuration("breaker-batch", ("sqlite",), claim="lease", batch=True, breaker="shared"),
     Configuration("app", SQL, claim="lease", app_jobs=10, forwarding_jobs=2),
+    # A killed worker keeps at most two slots, so a run does not wait for each share to expire.
+    Configuration("limit", SQL, claim="lease", app_jobs=2, slots=3, rate=40),
+    Configuration("limit-keys", SQL, claim="lease", app_jobs=1, tenants=3, slots=1, rate=10, concurrency=2),
     Configuration("hold", AMQP, delays="Hold"),
     Configuration("serial", AMQP, delays="Hold", keys=4),
     Configuration("hold-batch", AMQP, delays="Hold", batch=True),
@@ -205,6 +225,7 @@ CONFIGURATIONS = (
     Configuration("breaker-batch", AMQP, delays="Hold", batch=True, breaker="shared"),
     Configuration("app", ("rabbitmq",), delays="Native", app_jobs=3),
     Configuration("app-classic", ("rabbitmq",), delays="Hold", classic=True, app_jobs=3),
+    Configuration("limit", ("rabbitmq",), delays="Native", app_jobs=2, slots=3, rate=40, limits_apart=True),
     Configuration("app", ("artemis",), delays="Scheduled", app_jobs=3),
     Configuration("plain", PUBSUB),
     Configuration("serial", ("pubsub",), keys=4),

@@ -50,7 +50,7 @@ def nothing(lab):
 # --- processes
 
 
-def _replace(lab):
+def replace_worker(lab):
     """Kill worker a, discard what its proxy still holds, and start another."""
     lab.kill("a")
     lab.network.apply(A, Proxy.cut)
@@ -58,7 +58,7 @@ def _replace(lab):
     lab.start("a")
 
 
-def _restart(lab, role):
+def restart_worker(lab, role):
     lab.drain(role)
     lab.start(role)
     lab.wait(START_TIMEOUT, lab.have_started)
@@ -77,13 +77,13 @@ def kill_when_received(lab):
     lab.hold("received", PLAIN)
     lab.inject()
     _let_die(lab, "received", release=False)
-    _replace(lab)
+    replace_worker(lab)
 
 
 def kill_in_handler(point, lab):
     lab.hold(point, PLAIN)
     lab.inject()
-    _replace(lab)
+    replace_worker(lab)
 
 
 def kill_while_settling(kind, transfers, event, lab):
@@ -103,7 +103,7 @@ def kill_while_settling(kind, transfers, event, lab):
             lab.wait(ROUND_TRIP)
     else:
         _let_die(lab, event, release=True)
-    _replace(lab)
+    replace_worker(lab)
 
 
 def kill_during_delay(lab):
@@ -111,7 +111,7 @@ def kill_during_delay(lab):
     lab.release()
     lab.wait(SETTLING + ROUND_TRIP)
     lab.inject()
-    _replace(lab)
+    replace_worker(lab)
 
 
 def kill_during_drain(lab):
@@ -119,7 +119,7 @@ def kill_during_drain(lab):
     lab.inject()
     lab.signal("a", signal.SIGTERM)
     lab.wait(1)
-    _replace(lab)
+    replace_worker(lab)
 
 
 def freeze(lab):
@@ -135,7 +135,7 @@ def rolling_update(lab):
     lab.hold("running", PLAIN)  # these handlers outlast the grace period
     lab.inject()
     for role in WORKERS:
-        _restart(lab, role)
+        restart_worker(lab, role)
 
 
 def lose_machine(lab):
@@ -144,7 +144,7 @@ def lose_machine(lab):
     lab.network.apply(A, Proxy.freeze_to_client)  # so that some claims are half done
     lab.wait(1.5)
     lab.network.apply(A, Proxy.abandon, "server")
-    _replace(lab)
+    replace_worker(lab)
 
 
 # --- the network and the server
@@ -242,8 +242,8 @@ def refuse_publishes(how, lab):
     lab.inject()
     switch(on=True)
     lab.set_crowded(on=True)
-    _replace(lab)
-    _restart(lab, "b")
+    replace_worker(lab)
+    restart_worker(lab, "b")
     started = time.monotonic()
     lab.wait(2 * BACKLOG_WAIT + 4)
     lab.episode.refused = started, time.monotonic()
@@ -251,7 +251,7 @@ def refuse_publishes(how, lab):
     lab.set_crowded(on=False)
     lab.publish("use", kinds=MIX)
     for role in WORKERS:
-        _restart(lab, role)
+        restart_worker(lab, role)
 
 
 # --- the handlers' downstream service
@@ -265,8 +265,8 @@ def service_down(lab):
 def service_down_with_restarts(lab):
     """Kill one worker and drain the other while their breakers are open. Their successors know of no outage."""
     _under_held_handlers(lab, partial(lab.set_service, down=True), SHORT / 2)
-    _replace(lab)
-    _restart(lab, "b")
+    replace_worker(lab)
+    restart_worker(lab, "b")
     lab.wait(SHORT / 2)
     lab.set_service(down=False)
 

@@ -54,6 +54,8 @@ class Call:
     """Like `delay`, a field of the outcome if that is `RetryAfter`."""
     skipped: bool = False
     """Whether an inbox acknowledged it as a duplicate."""
+    slows_down: bool = False
+    """Whether its outcome slows the limit down for `delay`."""
 
     @property
     def worker(self):
@@ -69,6 +71,7 @@ class Sample:
     time: float
     ready: bool
     degraded: bool
+    problems: tuple = ()
 
     @property
     def worker(self):
@@ -121,6 +124,14 @@ class Episode:
     """From when until when both workers were running while the broker refused or blocked publishes."""
     invisible: bool = False
     """Whether no surviving process can see the fault."""
+    refuses_calls: bool = False
+    """Whether the handlers' API answers 429 for a while, so that they slow their limit down."""
+    limits_down: bool = False
+    """Whether the limits' database is unusable from `injected` until `server_starting`."""
+    turn_within: float | None = None
+    """The seconds within which each job that has a message waiting must get a call."""
+    filled: float | None = None
+    """A time at which long calls must occupy every slot of a limit."""
     held: set = attrs.field(factory=set)
     """The configurations of which worker a held a delivery at the chosen point."""
     emptied: dict = attrs.field(factory=dict)
@@ -188,10 +199,13 @@ class History:
                 call.end, call.outcome = time, record["outcome"]
                 call.delay, call.counted = record.get("delay", DELAY), record.get("counted", True)
                 call.skipped = record["skipped"]
+                call.slows_down = record.get("slows_down", False)
             case {"event": "tick"}:
                 self.ticks.append((record["configuration"], time, record["tick"], record["row"]))
             case {"event": "health", "health": health}:
-                self.samples += [Sample(process, name, time, *state) for name, state in health.items()]
+                for name, state in health.items():
+                    problems = tuple(each for each in record["problems"] if each.startswith(f"{name}: "))
+                    self.samples.append(Sample(process, name, time, *state, problems))
 
     def add_publish(self, publish):
         self.publishes[publish.message] = publish

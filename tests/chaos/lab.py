@@ -12,11 +12,13 @@ from tests.chaos.children import GAVE_UP, STOP_TIMEOUT, Child
 from tests.chaos.configurations import LEASE
 from tests.chaos.history import Episode, Exit, History
 from tests.chaos.journal import Reader
-from tests.chaos.messages import BAD, DELAY, LAST, MIX, crowded_file, outage_file, release_file
+from tests.chaos.messages import BAD, DELAY, LAST, MIX, crowded_file, outage_file, refusal_file, release_file
 from tests.chaos.network import NoNetwork, Proxy, proxied
 
 WORKERS = ("a", "b")
 EVERYONE = (*WORKERS, "publisher")
+ALL_WORKERS = (*WORKERS, "c")
+"""Only the trials of limits have the third."""
 
 TICK = 0.05
 START_TIMEOUT = 180.0
@@ -37,7 +39,7 @@ class Lab:
     def __init__(self, backend, network, folder, seed):
         self.backend, self.network, self.children = backend, network, {}
         self.history = History(backend.configurations)
-        self.workers = [role for role in WORKERS if any(role in e.workers for e in backend.configurations.values())]
+        self.workers = sorted({role for each in backend.configurations.values() for role in each.workers})
         self.episode = None
         self.deadline = math.inf
         """The time at which all waiting ends."""
@@ -63,7 +65,7 @@ class Lab:
         arguments = {"name": f"{role}-{self._starts[role]}", "seed": self._seed, "addresses": addresses}
         arguments["configurations"] = [attrs.asdict(self.history.configurations[name]) for name in addresses]
         arguments |= {"server": self.backend.name, "transport": self.backend.transport}
-        self.children[role] = Child("worker" if role in WORKERS else "publisher", self._folder, arguments)
+        self.children[role] = Child("worker" if role in ALL_WORKERS else "publisher", self._folder, arguments)
         if role == "publisher":
             for method, options in self._publishing:
                 self.children[role].tell(method, **options)
@@ -152,6 +154,12 @@ class Lab:
         """Begin or end an outage of the handlers' downstream service."""
         file = outage_file(self._folder)
         file.touch() if down else file.unlink()
+
+    def refuse_calls(self, seconds):
+        """Make the API that the handlers call answer 429 for this long."""
+        draft = self._folder / "draft"
+        draft.write_text(str(time.monotonic() + seconds))
+        draft.rename(refusal_file(self._folder))  # so that no handler reads half of it
 
     def set_crowded(self, *, on):
         """Slow the handlers down, and give the AMQP workers that start meanwhile the least credit."""
@@ -266,7 +274,7 @@ class Lab:
 def open_lab(backend, folder, seed):
     """Start the proxies and the processes for a running backend, and end them when the block exits."""
     with ExitStack() as stack:
-        network = stack.enter_context(proxied(backend.url, EVERYONE)) if backend.url else NoNetwork()
+        network = stack.enter_context(proxied(backend.url, (*ALL_WORKERS, "publisher"))) if backend.url else NoNetwork()
         lab = Lab(backend, network, folder, seed)
         stack.callback(lambda: [child.kill() for child in lab.children.values()])
         for role in (*lab.workers, "publisher"):

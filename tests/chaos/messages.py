@@ -56,6 +56,11 @@ def crowded_file(folder):
     return folder / "crowded"
 
 
+def refusal_file(folder):
+    """Return the file that has the time until which the handlers' API answers 429, once it has begun to."""
+    return folder / "too-many-requests"
+
+
 def release_file(folder, kind):
     """Return the file that exists once the handlers of one of the `LONG_KINDS` may return."""
     return folder / f"release-{kind}"

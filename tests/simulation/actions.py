@@ -10,6 +10,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import attrs
@@ -23,6 +24,7 @@ from tests.simulation.server import Client
 from tests.simulation.world import (
     DEAD,
     HAS_STATES,
+    LIMITS,
     QUEUES,
     RECONNECTING,
     Consumer,
@@ -55,6 +57,9 @@ ONLY_WITHOUT_KEYS = {*ONLY_WITHOUT_INBOX, "alone"}
 """So does `serial_by`, which also refuses a connection per delivery."""
 ONLY_WITH_JOBS = {"job", "schedule"}
 ONLY_WITH_OUTAGES = {"cut_off", "of_app"}
+ONLY_WITH_LIMITS = {*LIMITS, "fair", "tenants", "slows", "deploy", "stop_limits", "slow_limits"}
+NUMBERS = ((1, None), (2, None), (5, None), (None, 0.5), (None, 5), (2, 2), (3, 20))
+"""The concurrency and the rate of a limit."""
 
 
 def action(weight: float, **choices: Sequence[Any]) -> Callable[[Any], Any]:
@@ -80,11 +85,14 @@ def action(weight: float, **choices: Sequence[Any]) -> Callable[[Any], Any]:
     times=(1, 2, 99),
     process=(None, None, None, 0, 1),
     ids=("new", "new", "twice", "earlier"),
+    tenants=(0, 1, 1, 2, 3),
+    slows=(None, "tenant", "vendor"),
 )
 async def publish(world: World, step: Any) -> None:
     """Publish from another program, or through the broker object of a process, which may be closed.
 
     Each message has a new event id, or is published `twice` with one, or repeats that of an `earlier` message.
+    It has a key of its own, or that of one of so many `tenants`. The first is throttled once if it `slows` a limit.
     """
 
     async def send(broker: Client, messages: list[Message]) -> None:
@@ -100,8 +108,11 @@ async def publish(world: World, step: Any) -> None:
             event = messages[-1].event
         elif step.ids == "earlier" and earlier:
             event = earlier.pop().event
-        sent = OutgoingMessage(name.encode(), {"name": name.encode(), "event": event.encode()}, f"key-{name}")
+        key = f"tenant-{len(world.messages) % step.tenants}" if step.tenants else f"key-{name}"
+        sent = OutgoingMessage(name.encode(), {"name": name.encode(), "event": event.encode()}, key)
         messages.append(Message(step.queue, sent, step.seconds, step.result, step.times, step.process is None))
+        if step.slows and number == 0:
+            messages[-1] = attrs.evolve(messages[-1], slows=step.slows, result="throttled", times=1)
         world.messages[sent.body] = messages[-1]
     if step.process is None:
         world.server.fill(step.queue, [message.sent for message in messages])
@@ -167,6 +178,10 @@ async def job(world: World, step: Any) -> None:
     keys=(0, 1, 2, 2, 5),
     schedule=(False, True, True),
     of_app=(False, True),
+    fair=(False, True),
+    tenant=(None, None, None, None, *NUMBERS),
+    vendor=(None, None, None, *NUMBERS),
+    region=(*[None] * 6, (1, None), (2, 5)),
 )
 async def start(world: World, step: Any) -> None:
     await world.start(step)
@@ -194,10 +209,10 @@ async def drain(world: World, step: Any) -> None:
         begin_drain(worker)
 
 
-def _restart(world: World, worker: Worker) -> None:
+def _restart(world: World, worker: Worker, **changes: Any) -> None:
     async def replace() -> None:
         await worker.runtime.finished()
-        await world.start(worker.options)
+        await world.start(SimpleNamespace(**vars(worker.options) | changes))
 
     begin_drain(worker)
     world.nursery.start_soon(replace)
@@ -208,6 +223,13 @@ async def restart(world: World, step: Any) -> None:
     """Drain a worker, and replace it when it has stopped."""
     if worker := _worker(world, step):
         _restart(world, worker)
+
+
+@action(2, worker=WORKERS, name=("vendor", "tenant"), numbers=NUMBERS)
+async def deploy(world: World, step: Any) -> None:
+    """Restart a worker with other numbers for a limit."""
+    if worker := _worker(world, step):
+        _restart(world, worker, **{step.name: step.numbers})
 
 
 @action(1, process=PROCESSES)
@@ -371,6 +393,26 @@ async def stop_service(world: World, step: Any) -> None:
 async def refuse_dead_letters(world: World, step: Any) -> None:
     server, dead, fault = world.server, DEAD[step.queue], Fault(step.queue, None, costly=False)
     _inject(world, fault, step.seconds, partial(server.close, dead), partial(server.reopen, dead))
+
+
+@action(2, seconds=(5, 0.5, 60))
+async def stop_limits(world: World, step: Any) -> None:
+    """Make the limits' database fail for everyone, while the queues work."""
+
+    def change(by: int) -> None:
+        world.server.limit_outages += by
+        world.limits_down_since = min(world.limits_down_since, now()) if world.server.limit_outages else math.inf
+
+    fault = Fault(None, None, costly=False, of_limits=True)
+    _inject(world, fault, step.seconds, partial(change, 1), partial(change, -1))
+
+
+@action(1, seconds=(5, 60), latency=(0.1, 0.5, 3))
+async def slow_limits(world: World, step: Any) -> None:
+    """Delay the answers of the limits' database."""
+    change = partial(setattr, world.server, "limit_latency")
+    fault = Fault(None, None, costly=False, of_limits=True)
+    _inject(world, fault, step.seconds, partial(change, step.latency), partial(change, 0))
 
 
 @action(1.5, seconds=(5, 0.5, 100))

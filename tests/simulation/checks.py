@@ -38,6 +38,7 @@ from tests.simulation.world import (
     Consumer,
     Message,
     Outage,
+    SlowDown,
     Visit,
     Worker,
     World,
@@ -54,6 +55,10 @@ ROUNDING = 0.011
 LATE = 1.1
 """A subscription looks ten times within `stuck_after`, so its report can be a tenth late."""
 BREAKER = "the service behind the breaker"
+EXPIRY = 30.0
+"""Seconds after which the slots of a worker that is killed or cut off return."""
+SPREADING = 1.0
+"""Seconds within which every worker obeys a slow-down, or an outage of the limits' database."""
 SERVICE_ERRORS = ("outage", "refused")
 
 CHECKS: defaultdict[str, list[Callable[..., None]]] = defaultdict(list)
@@ -195,18 +200,24 @@ def ahead_of(consumer: Consumer, visit: Visit) -> list[Visit]:
 
 
 def could_start(world: World, consumer: Consumer) -> bool:
+    """Whether it has work for a free handler, and the records show no limit to be in the way."""
+    return has_work(world, consumer) and not any(is_used_up(world, consumer, name) for name in shared_by(consumer))
+
+
+def has_work(world: World, consumer: Consumer) -> bool:
     """Whether a handler is free, and a message is ready in the queue or waits in this subscription."""
     if not is_working(consumer) or len(consumer.calls) >= consumer.worker.options.concurrency:
         return False
     unstarted = (each for each in consumer.held if each.started is None and each.attempt <= world.max_attempts + 1)
     waiting = any(not ahead_of(consumer, each) for each in unstarted)
-    return waiting or bool(world.server.store(consumer.queue).ready())
+    return waiting or bool(ready_keys(world, consumer))
 
 
 def is_full(consumer: Consumer) -> bool:
     options = consumer.worker.options
     room = 4 if options.keys and options.concurrency > 1 else options.size
-    return len(consumer.held) >= (options.limit or 2 * options.concurrency * room)
+    prefetch = 1 if consumer.is_fair else 2
+    return len(consumer.held) >= (options.limit or prefetch * options.concurrency * room)
 
 
 def holds_suspect(world: World, consumer: Consumer) -> bool:
@@ -341,7 +352,7 @@ def a_batch_that_cannot_grow_does_not_wait(world: World) -> None:
     def waits(each: Consumer) -> bool:
         if each.worker.options.size == 1 or each.calls or not is_working(each) or troubled(world, each):
             return False
-        if is_tripped(each):
+        if is_tripped(each) or any(is_used_up(world, each, name) for name in shared_by(each)):
             return False
         unstarted = all(visit.started is None for visit in each.held)
         return unstarted and (is_full(each) or holds_suspect(world, each))
@@ -443,6 +454,8 @@ def pauses_and_limits_are_obeyed(_world: World, consumer: Consumer, batch: list[
 
 @check("start")
 def idle_handlers_do_not_shrink_batches(world: World, consumer: Consumer, batch: list[Visit]) -> None:
+    if any(rate for _, rate in consumer.limits.values()):  # A batch has only the messages whose turns are in hand.
+        return
     if batch[0].split or (
         breaker_of(consumer) and consumer.worker.runtime.statistics()[consumer.name].breaker != "closed"
     ):
@@ -724,6 +737,157 @@ def tools_say_what_they_missed(world: World, call: Call) -> None:
     elif call.name == "replay":
         report = call.result
         assert report.incomplete or report.failed or not stayed, f"the replay silently left {stayed}"
+
+
+# --- Fair jobs and limits
+
+
+def shared_by(consumer: Consumer) -> list[str]:
+    """Return the names of its limits without keys."""
+    return [name for name in consumer.limits if name != "tenant"]
+
+
+def scope_of(name: str, visit: Visit) -> object:
+    """Return a value that is equal for the deliveries that count together under a limit."""
+    return (visit.queue, visit.message.sent.key) if name == "tenant" else None
+
+
+def numbers_since(world: World, name: str, since: float) -> tuple[list[float], list[float]]:
+    """Return the concurrencies and the rates that the workers since this time have had for a limit."""
+    workers = (each for each in world.workers if each.ended >= since)
+    declared = [numbers for each in workers if (numbers := getattr(each.options, name))]
+    return [concurrency or math.inf for concurrency, _ in declared], [rate or math.inf for _, rate in declared]
+
+
+def calls_under(world: World, name: str) -> list[list[Visit]]:
+    return [call for each in world.live if name in each.limits for call in each.calls]
+
+
+def starts_under(world: World, name: str, scope: object) -> list[tuple[float, int]]:
+    """Return the time and the number of messages of the latest calls that count together, the newest first."""
+    starts = (each for each in reversed(world.starts[-30:]) if name in each.consumer.limits)
+    sizes = ((each.time, sum(scope_of(name, visit) == scope for visit in each.batch)) for each in starts)
+    return [(time, size) for time, size in sizes if size]
+
+
+def slow_downs_of(world: World, name: str, scope: object) -> list[SlowDown]:
+    return [each for each in world.slow_downs if each.limit == name and scope_of(name, each.visit) == scope]
+
+
+def is_used_up(world: World, consumer: Consumer, name: str) -> bool:
+    """Whether calls, a slow-down or a worker that has lately vanished explain a wait for a limit without keys."""
+    concurrency, rate = consumer.limits[name]
+    if concurrency and len(calls_under(world, name)) >= concurrency:
+        return True
+    if rate and any(now() <= time + size / rate for time, size in starts_under(world, name, None)):
+        return True
+    vanished = (each for each in world.faults if each.process is not None or each.of_limits)
+    if concurrency and any(now() < each.ended + EXPIRY for each in vanished):
+        return True
+    return any(now() < each.ended for each in slow_downs_of(world, name, None))
+
+
+def ready_keys(world: World, consumer: Consumer) -> set[str]:
+    """Return the keys that have a ready message, unless the subscription's limit for each key holds it back."""
+    keys = {world.stored[each.id][1].sent.key for each in world.server.store(consumer.queue).ready()}
+    if "tenant" not in consumer.limits:
+        return keys
+    concurrency, _ = consumer.limits["tenant"]
+    step = 1 / min(numbers_since(world, "tenant", 0)[1])
+    visits = [visit for each in world.messages.values() for visit in each.visits if visit.queue == consumer.queue]
+    held = Counter(each.message.sent.key for each in visits if each.end is None)
+    keys -= {key for key, count in held.items() if count >= (concurrency or math.inf)}
+    keys -= {each.message.sent.key for each in visits if now() < each.received + step}
+    # A slow-down of a key begins anew when its delivery is settled.
+    slowed = (each for each in world.slow_downs if each.limit == "tenant" and each.visit.queue == consumer.queue)
+    return keys - {e.visit.message.sent.key for e in slowed if now() < e.visit.ended + e.ended - e.began}
+
+
+def may_have_lost_its_slot(world: World, name: str, visit: Visit) -> bool:
+    """Whether a running call has lost its lease, or its worker was cut off for long enough to lose its share."""
+    if name == "tenant":
+        return visit.end is not None and was_hit(world, visit)
+    ours = [each for each in world.faults if each.process is visit.consumer.worker.process]
+    return sum(min(each.ended, now()) - each.began + RECONNECTING for each in ours) >= EXPIRY / 2
+
+
+@check("start")
+def no_limit_has_too_many_calls(world: World, consumer: Consumer, batch: list[Visit]) -> None:
+    """During a deploy, the larger number holds."""
+    for name in consumer.limits:
+        most = max(numbers_since(world, name, now() - SPREADING)[0])
+        calls = [[e for e in call if not may_have_lost_its_slot(world, name, e)] for call in calls_under(world, name)]
+        counted = [visit for call in (*calls, batch) for visit in (call if name == "tenant" else call[:1])]
+        running = [each for each in counted if scope_of(name, each) == scope_of(name, batch[0])]
+        assert len(running) <= most, f"{batch[0]} makes {len(running)} calls under {name}, which allows {most}"
+
+
+@check("start")
+def no_limit_has_too_many_starts(world: World, consumer: Consumer, batch: list[Visit]) -> None:
+    """No period has more starts than the rate allows, plus one. A batch delays the next by its size."""
+    for name in consumer.limits:
+        for scope in {scope_of(name, visit) for visit in batch}:
+            started = 0
+            for time, size in starts_under(world, name, scope):
+                started += size
+                rate = max(numbers_since(world, name, time - SPREADING)[1])
+                assert rate == math.inf or started < rate * (now() - time) + 1, (
+                    f"{batch[0]} follows {started} starts in {now() - time:g} s under {name}, whose rate is {rate}"
+                )
+
+
+@check("start")
+def a_slow_down_is_obeyed(world: World, consumer: Consumer, batch: list[Visit]) -> None:
+    """A fault can keep a worker from storing it."""
+    for name in consumer.limits:
+        for each in (each for visit in batch for each in slow_downs_of(world, name, scope_of(name, visit))):
+            process = each.visit.consumer.worker.process
+            if each.began + SPREADING < now() < each.ended - ROUNDING and not was_hit(world, each.visit):
+                excused = world.troubled(each.visit.queue, process, each.began - RECOVERY, each.began + SPREADING)
+                assert excused, f"{batch[0]} started {now() - each.began:g} s into a slow-down of {name}"
+
+
+@check("start")
+def nothing_starts_without_the_limits_database(world: World, consumer: Consumer, batch: list[Visit]) -> None:
+    if shared_by(consumer):
+        down = now() - world.limits_down_since
+        assert down <= SPREADING, f"{batch[0]} started {down:g} s into an outage of the limits' database"
+
+
+@check("idle")
+def health_names_the_limit(world: World) -> None:
+    def waits_in_silence(each: Consumer) -> bool:
+        health = each.worker.health
+        if not shared_by(each) or problems(each) or health.state != "running" or each.name in dict(health.limited):
+            return False
+        is_excused = is_full(each) or holds_suspect(world, each) or has_lost_a_lease(each) or troubled(world, each)
+        return has_work(world, each) and not is_excused
+
+    for consumer, since in lasting(world, "waits in silence", waits_in_silence):
+        assert not overdue(world, consumer, since), f"{consumer} has waited since {since:g} s, and health names no limit"
+
+
+@check("idle")
+def keys_take_turns(world: World) -> None:
+    """While a key could start a message, no other key gets more than the turn that it is in line for, and one more."""
+    for consumer in (each for each in world.live if each.is_fair):
+        before = world.since[consumer]
+        visits = [each for message in world.messages.values() for each in message.visits]
+        served = {each.message.sent.key: each.received for each in sorted(visits, key=lambda each: each.received)}
+        waiting = {key: max(before.get(key, now()), served.get(key, 0)) for key in ready_keys(world, consumer)}
+        world.since[consumer] = waiting
+        key = min(sorted(waiting), key=waiting.get, default=None)
+        later = (each for each in visits if each.consumer is consumer and each.received > waiting.get(key, math.inf))
+        for other, turns in Counter(key for key, _ in {(e.message.sent.key, e.received) for e in later}).items():
+            assert turns <= 2, f"{consumer} gave {other} {turns} turns while {key} waited"
+
+
+@check("exit")
+def a_worker_gives_its_slots_back(world: World, worker: Worker) -> None:
+    for consumer in worker.consumers:
+        for name, state in world.server.limits.items():
+            held = sum(each.held for holder, each in state.holders.items() if holder.endswith(f"/{consumer}"))
+            assert not held or troubled(world, consumer), f"{consumer} has stopped with {held} slots of {name}"
 
 
 # --- Unique keys and schedules

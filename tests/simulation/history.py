@@ -17,13 +17,14 @@ from tests.simulation.actions import (
     ACTIONS,
     ONLY_WITH_INBOX,
     ONLY_WITH_JOBS,
+    ONLY_WITH_LIMITS,
     ONLY_WITH_OUTAGES,
     ONLY_WITHOUT_INBOX,
     ONLY_WITHOUT_KEYS,
     wind_up,
 )
 from tests.simulation.checks import CHECKS
-from tests.simulation.world import World
+from tests.simulation.world import LIMITS, World
 
 Step = tuple[str, dict[str, Any]]
 """The name of an action, and those arguments that differ from their first choice."""
@@ -31,6 +32,8 @@ Step = tuple[str, dict[str, Any]]
 MAX_READINGS = 500_000
 """Readings of the clock at one instant, after which tasks are taken to be spinning."""
 MAX_SHRINKS = 200
+LONGEST_WITH_LIMITS = 45
+"""The most seconds of a step with limits. That outlasts a share, whose renewals would make hours slow to play."""
 
 
 @attrs.frozen
@@ -58,12 +61,15 @@ class Failure:
         return f"{self.check} failed at {self.time:g} s: {self.text}"
 
 
-def draw(seed: int, *, inbox: bool = False, keys: bool = False, jobs: bool = False, outages: bool = False) -> History:
+def draw(
+    seed: int, *, inbox: bool = False, keys: bool = False, jobs: bool = False, outages: bool = False, limits: bool = False
+) -> History:
     """Draw a history. Each leaves out some actions and options, so that the others meet more often."""
     rng = seeded_rng(seed)
     unused = (ONLY_WITHOUT_INBOX if inbox else ONLY_WITH_INBOX) | (ONLY_WITHOUT_KEYS if keys else {"keys"})
     unused |= set() if jobs else ONLY_WITH_JOBS
     unused |= set() if outages else ONLY_WITH_OUTAGES
+    unused |= set() if limits else ONLY_WITH_LIMITS
     always = ("start", "publish", "job", "cut_off")
     names = [name for name in ACTIONS if name not in unused and (name in always or rng.random() < 0.55)]
     weights = [ACTIONS[name].weight for name in names]
@@ -73,11 +79,18 @@ def draw(seed: int, *, inbox: bool = False, keys: bool = False, jobs: bool = Fal
     for _ in range(rng.randint(1, 3)):
         chosen.insert(rng.randrange(4), "start")
     steps = []
+    declared: dict[str, Any] = {}
     for name in chosen:
         choices = ACTIONS[name].choices
         drawn = {key: rng.choice(values) for key, values in choices.items() if key not in plain}
         if outages and name == "start":
             drawn["lease"] = drawn.get("lease") or rng.choice((None, 60, 60, 60, 600))
+        if limits and name == "start":  # Workers agree on their limits until a deploy.
+            declared = declared or {key: drawn[key] for key in (*LIMITS, "fair")}
+            drawn |= declared
+        if limits:
+            drawn |= {key: LONGEST_WITH_LIMITS for key in ("seconds", "then") if drawn.get(key, 0) > 60}
+            drawn |= {"times": 5} if drawn.get("times") == 99 else {}
         steps.append((name, {key: value for key, value in drawn.items() if value != choices[key][0]}))
     return History(seed, rng.choice([1, 1, 2, 3]), steps, inbox)
 

@@ -46,6 +46,11 @@ class Server(MemoryBroker):
         """The name under which each link was attached."""
         self.keyed: list[tuple[str, str, str]] = []
         """The queue, unique key and id of each message that was stored with such a key."""
+        self.limits: dict[str, Any] = {}
+        """The stored state of each limit without keys."""
+        self.limit_outages = 0
+        """The number of current outages of the limits' database."""
+        self.limit_latency = 0.0
 
         class Store(MemoryStore):
             def add(self, outgoing: OutgoingMessage) -> Any:
@@ -71,12 +76,12 @@ class Client(MemoryBroker):
         self.crashed = False
         self._routes: dict[MemoryLink, Route] = {}
         """The route of each link that keeps its leases."""
-        self._is_cut_off = False
+        self.is_cut_off = False
         self._can_connect = True
 
     def cut_off(self, *, disconnects: bool) -> None:
         """Begin an outage under which leases survive. If it `disconnects`, the links without leases end."""
-        self._is_cut_off = True
+        self.is_cut_off = True
         for route in self._routes.values():
             route.cut()
         if disconnects:
@@ -85,7 +90,7 @@ class Client(MemoryBroker):
 
     def restore(self) -> None:
         """End the outage. The links work again once there is a connection."""
-        self._is_cut_off, self._can_connect = False, True
+        self.is_cut_off, self._can_connect = False, True
         if not self.severed.is_set():
             self._restore_routes()
 
@@ -101,7 +106,7 @@ class Client(MemoryBroker):
 
     @contextmanager
     def up(self) -> Generator[None, None, None]:
-        if not self._is_cut_off:
+        if not self.is_cut_off:
             self._restore_routes()
         with super().up():
             yield
@@ -122,7 +127,10 @@ class Client(MemoryBroker):
         return super().store(name) if self.crashed else self.server.store(name)
 
     def queue(self, name: str, **options: Any) -> MemoryQueue:
-        source = super().queue(name, **options)
+        return self.track(super().queue(name, **options))
+
+    def track(self, source: MemoryQueue) -> MemoryQueue:
+        """Make a queue's links known to the server, and subject to this process's outages."""
         attach = source.attach
 
         @asynccontextmanager
@@ -132,7 +140,7 @@ class Client(MemoryBroker):
                 self.server.links[link] = subscription
                 if getattr(link, "keeps_leases", False):
                     self._routes[link] = Route(link)
-                    if self._is_cut_off:
+                    if self.is_cut_off:
                         self._routes[link].cut()
                 try:
                     yield link

@@ -18,7 +18,7 @@ from actors import BatchSubscription, Health, Runtime, Subscription
 from actors.events import Disconnected
 from links.abc import SettlementMode
 from links.errors import OperationFailed
-from links.memory import Delivered, Entry, MemoryLink, Returned, Settled
+from links.memory import Delivered, Entry, MemoryLink, MemoryQueue, Returned, Settled
 from settlement import Ack, Copies, DeadLetter, Delivery, Drop, Native, OutgoingMessage, Policy, Retry, RetryAfter
 from tests.simulation.server import Client, Server
 
@@ -39,6 +39,8 @@ RECONNECTING = 3.0
 """Seconds after an outage within which a worker has reconnected and renewed its leases."""
 IN_TRANSACTION = 30.0
 """Seconds for which a handler without a time limit may lock an inbox's file. It spends the rest of its time before."""
+LIMITS = ("tenant", "vendor", "region")
+"""The options of `start` that are limits, each with a concurrency and a rate. Only the first is for each key."""
 
 now = trio.current_time
 
@@ -66,6 +68,8 @@ class Message:
     visits: list[Visit] = attrs.Factory(list)
     withdrawn: bool = False
     """Whether the server has removed it because it was cancelled or replaced."""
+    slows: str | None = None
+    """The limit that its delays slow down, in a worker that has it."""
 
     def __str__(self) -> str:
         return self.sent.body.decode()
@@ -143,6 +147,15 @@ class Consumer:
         number, keys = int(body[1:]), self.worker.options.keys
         return number % keys if keys and (number + 1) % 7 else None
 
+    @property
+    def limits(self) -> dict[str, tuple[int | None, float | None]]:
+        """The concurrency and the rate of each of its limits, by name."""
+        return {name: numbers for name in LIMITS if (numbers := getattr(self.worker.options, name))}
+
+    @property
+    def is_fair(self) -> bool:
+        return self.worker.options.fair or "tenant" in self.limits
+
     def __str__(self) -> str:
         return self.name
 
@@ -208,6 +221,8 @@ class Fault:
     ended: float = math.inf
     spares_leases: bool = False
     """Whether it is costly only for deliveries without a lease."""
+    of_limits: bool = False
+    """Whether it affects only the limits' database."""
 
 
 @attrs.define(eq=False)
@@ -221,6 +236,25 @@ class Outage:
     def is_short_for(self, lease: float) -> bool:
         """Whether it is within the margin of a lease that is renewed after a third, and given up a tenth early."""
         return self.ended - self.began <= lease - lease / 3 - lease / 10 - RECONNECTING
+
+
+@attrs.frozen
+class Start:
+    """A handler call under a limit."""
+
+    time: float
+    consumer: Consumer
+    batch: list[Visit]
+
+
+@attrs.frozen
+class SlowDown:
+    """An outcome with `slow_down=`."""
+
+    limit: str
+    visit: Visit
+    began: float
+    ended: float
 
 
 class World:
@@ -249,6 +283,9 @@ class World:
         self.calls: list[Call] = []
         self.faults: list[Fault] = []
         self.cut_offs: list[Outage] = []
+        self.starts: list[Start] = []
+        self.slow_downs: list[SlowDown] = []
+        self.limits_down_since = math.inf
         self.outages = 0
         """The number of current outages of the handlers' service."""
         self.since: defaultdict[object, dict[object, float]] = defaultdict(dict)
@@ -422,12 +459,15 @@ class World:
 
     def _subscription(self, consumer: Consumer) -> Any:
         options = consumer.worker.options
-        source = consumer.worker.process.broker.queue(
+        broker = consumer.worker.process.broker
+        source = MemoryQueue(
+            broker,
             consumer.queue,
             delays=Copies() if options.copies else Native(),
             lease=options.lease,
             limit=options.limit,
             settles=SettlementMode.ALONE if options.alone else SettlementMode.TOGETHER,
+            **({"fair": True} if consumer.is_fair else {}),
         )
         common = {"name": consumer.name, "policy": self.policy(consumer.queue), "concurrency": options.concurrency}
         common |= {"rate": options.rate} | ({"stuck_after": options.stuck_after} if HAS_STATES else {})
@@ -449,6 +489,11 @@ class World:
         kind = BatchSubscription if options.size > 1 else Subscription
         if options.of_app:
             kind = type("Job", (kind, actors.subscription.OfJob), {})
+        if consumer.limits:
+            from tests.simulation.limits import limited  # noqa: PLC0415 -- known_faults.py runs on a release without it
+
+            kind, source = limited(kind, source, consumer.name, consumer.limits)
+        broker.track(source)
         if options.size > 1:
             return kind(source, many, size=options.size, wait=options.wait, **common)
         if self.database is not None:
@@ -514,6 +559,8 @@ class World:
         self.notify("start", consumer, batch)
         for visit in batch:
             visit.started = consumer.last_start = now()
+        if consumer.limits:
+            self.starts.append(Start(now(), consumer, batch))
         consumer.last_batch = batch
         consumer.calls.append(batch)
         try:
@@ -543,7 +590,16 @@ class World:
             await trio.sleep_forever()
         if shared is not None:
             raise HandlerError if shared == "raise" else ServiceError
-        return [OUTCOMES[result] for result in results]
+        return [self._outcome(visit, result) for visit, result in zip(batch, results, strict=True)]
+
+    def _outcome(self, visit: Visit, result: str) -> Any:
+        outcome = OUTCOMES[result]
+        name = visit.message.slows
+        if not (isinstance(outcome, RetryAfter) and name in visit.consumer.limits):
+            return outcome
+        self.slow_downs.append(SlowDown(name, visit, now(), now() + outcome.delay))
+        limit = actors.Limit(name, concurrency=1, per_key=name == "tenant")
+        return RetryAfter(outcome.delay, counted=outcome.counted, slow_down=limit)
 
     # --- the server's reports
 

@@ -9,6 +9,7 @@ from links.sql import Lease, SqlBroker, Table
 from settlement import Copies, Hold, Native, Scheduled, Stored
 from tests.chaos.app.jobs import Jobs
 from tests.chaos.app.process import Route
+from tests.chaos.app.sql import side_file
 from tests.chaos.configurations import LEASE
 from tests.chaos.messages import STAMP, crowded_file
 
@@ -25,14 +26,15 @@ def _stamped(publisher, message, encoded=AmqpPublisher.encoded):
     return with_annotation(encoded(publisher, message), STAMP, secrets.randbits(62))
 
 
-def jobs(configuration, url):
-    return Jobs(configuration, AmqpBroker(url, heartbeat=HEARTBEAT))
+def jobs(configuration, url, folder):
+    limits = SqlBroker(side_file(configuration, folder)).limits() if configuration.limits_apart else None
+    return Jobs(configuration, AmqpBroker(url, heartbeat=HEARTBEAT), limits=limits)
 
 
 def route(configuration, url, folder):
     AmqpPublisher.encoded = _stamped  # only the lab's own processes call this function
     if configuration.app_jobs:
-        return Route(None, jobs(configuration, url), key="key")
+        return Route(None, jobs(configuration, url, folder), key="key")
     # Each process reaches the broker through another port, so stored delays need the identity.
     broker = AmqpBroker(url, durable=True, heartbeat=HEARTBEAT, identity="lab")
     crowded = crowded_file(folder).exists()

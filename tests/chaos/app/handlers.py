@@ -12,6 +12,7 @@ import trio
 from links.sql import transaction
 from settlement import Ack, DeadLetter, Retry, RetryAfter
 from settlement.outcomes import SKIPPED
+from tests.chaos.app.jobs import limit_of
 from tests.chaos.app.sql import effects_table
 from tests.chaos.messages import (
     BAD,
@@ -27,13 +28,12 @@ from tests.chaos.messages import (
     crowded_file,
     original,
     outage_file,
+    refusal_file,
     release_file,
 )
 
-WORK = 0.02
-"""The seconds that a call takes."""
 SLOW_WORK = 1.5
-"""The same while the queues are to fill up."""
+"""The seconds that a call takes while the queues are to fill up."""
 LONG_STEP = 0.2
 """The seconds between two looks of a long call at whether it may return."""
 PADDING = "x" * 1900
@@ -125,7 +125,7 @@ class Handlers:
 
     def _steps(self, deliveries):
         """Yield the seconds for which a call is to sleep, one after another. Then raise its failure, if it has one."""
-        yield SLOW_WORK if crowded_file(self.folder).exists() else WORK
+        yield SLOW_WORK if crowded_file(self.folder).exists() else self.configuration.work
         for kind in {each.message["kind"] for each in deliveries}.intersection(LONG_KINDS):
             while not release_file(self.folder, kind).exists():
                 yield LONG_STEP
@@ -153,6 +153,8 @@ class Handlers:
         kind = delivery.message["kind"]
         if kind == POISON:
             return DeadLetter("poison")
+        if refused := self._seconds_refused():
+            return RetryAfter(refused, counted=False, slow_down=limit_of(self.configuration))
         # A message that a fault has already held up is not delayed, because that would count as time to recover.
         fresh = time.monotonic() < delivery.message["sent"] + DELAY
         if crowded_file(self.folder).exists():  # every message is held up, and is to be delayed once nonetheless
@@ -166,6 +168,11 @@ class Handlers:
         if kind in (THROTTLED, LAST) and delivery.attempt <= self.configuration.max_attempts and fresh:
             return RetryAfter(DELAY, counted=False)
         return Ack()
+
+    def _seconds_refused(self):
+        """Call the mock API, and return the `Retry-After` of its 429, or 0."""
+        file = refusal_file(self.folder)
+        return max(float(file.read_text()) - time.monotonic(), 0) if file.exists() else 0
 
     @contextmanager
     def _recorded(self, deliveries):
@@ -186,6 +193,8 @@ class Handlers:
         finally:
             for call, each, outcome in zip(calls, deliveries, outcomes, strict=True):
                 delay = {"delay": outcome.delay, "counted": outcome.counted} if type(outcome) is RetryAfter else {}
+                if delay and outcome.slow_down is not None:
+                    delay["slows_down"] = True
                 name = "Cancelled" if isinstance(outcome, asyncio.CancelledError) else type(outcome).__name__
                 self.journal.write("returned", call=call, outcome=name, skipped=outcome is SKIPPED, **delay)
                 self.gate.returned(each)

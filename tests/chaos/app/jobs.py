@@ -3,11 +3,11 @@
 import json
 from typing import TypedDict
 
-from actors import App, Job
+from actors import App, Job, Limit
 from links.sql import SqlBroker
 from settlement import Retry
 from tests.chaos.children import GRACE
-from tests.chaos.configurations import DEFAULT_LEASE
+from tests.chaos.configurations import DEFAULT_LEASE, LEASE
 from tests.chaos.messages import HEADER, ServiceError
 
 SLOTS = 8
@@ -23,17 +23,29 @@ class Message(TypedDict):
     padding: str
 
 
+def limit_of(configuration):
+    """Return the limit of an app's handlers, or None."""
+    if not configuration.is_limited:
+        return None
+    numbers = {"concurrency": configuration.slots, "rate": configuration.rate}
+    return Limit(configuration.name, **numbers, per_key=bool(configuration.tenants))
+
+
 class Jobs:
     """The jobs of a configuration. This object is also the publisher of its route.
 
     `source_of` returns the source for a job's name. It serves only to shorten leases: each kill waits for one to end,
-    so with their default length a run would exceed its time limit.
+    so with their default length a run would exceed its time limit. `limits` is that of `App`.
     """
 
-    def __init__(self, configuration, broker, source_of=lambda _name: None):
+    def __init__(self, configuration, broker, source_of=lambda _name: None, limits=None):
         self._configuration = configuration
         self._broker = broker
-        self._jobs = [Job(name, Message, source=source_of(name)) for name in configuration.queues]
+        self._limits = limits
+        if configuration.tenants:  # a fair job cannot have a source
+            self._jobs = [Job(name, Message, fair=True) for name in configuration.queues]
+        else:
+            self._jobs = [Job(name, Message, source=source_of(name)) for name in configuration.queues]
         self._publishing_app = App(broker)
         self._publishing_app.add(*self._jobs)
 
@@ -54,7 +66,10 @@ class Jobs:
 
     def worker(self, handler, observer):
         """Return an app whose first jobs publish their messages to later ones, which have this handler."""
-        app = App(self._broker, grace=GRACE, observers=[observer])
+        app = App(self._broker, grace=GRACE, observers=[observer], limits=self._limits)
+        options = {"concurrency": self._configuration.concurrency, "limited_by": limit_of(self._configuration)}
+        if self._configuration.tenants:
+            options["lease"] = LEASE
 
         async def forward(delivery):
             job = self._jobs[self._configuration.last_job_of(delivery.message["message"])]
@@ -64,7 +79,7 @@ class Jobs:
             app.handle(job)(forward)
         for job in self._jobs[self._configuration.forwarding_jobs :]:
             # The default backoff of a bad message would count as time to recover.
-            app.handle(job, failures={ServiceError: Retry()})(handler)
+            app.handle(job, failures={ServiceError: Retry()}, **options)(handler)
         return app
 
 

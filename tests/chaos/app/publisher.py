@@ -2,7 +2,7 @@
 
 import random
 from functools import partial
-from itertools import count
+from itertools import count, islice
 
 import trio
 
@@ -13,6 +13,7 @@ from tests.chaos.app.process import Process
 
 INTERVAL = 1 / 3
 TIMEOUT = 10.0
+FLOODING_TASKS = 10
 TWINS = 0.5
 """The share of an inbox's messages that are published twice."""
 
@@ -51,6 +52,18 @@ class Streams:
             keys.add(configuration.key_of(message))
             options = {"delay": delay} if kind == messages.COMES_DUE else {}
             await self._publish(configuration, route, message, kind, 0, **options)
+
+    def flood(self, count, kind, job):
+        """Publish so many messages to every configuration as fast as possible, to one `job` unless that is None."""
+        for configuration, route in self._process.routes.items():
+            ids = iter(partial(self._new_id, configuration), None)
+            chosen = iter([*islice((each for each in ids if job in (None, configuration.job_of(each))), count)])
+            for _ in range(FLOODING_TASKS):
+                self._nursery.start_soon(self._flood, configuration, route, kind, chosen)
+
+    async def _flood(self, configuration, route, kind, ids):
+        for message in ids:
+            await self._publish(configuration, route, message, kind, 0)
 
     def _new_id(self, configuration):
         return f"{configuration.name}/{self._process.name}/{next(self._numbers)}"

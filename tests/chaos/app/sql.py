@@ -32,7 +32,7 @@ def queue_table(configuration):
 
 def queue_tables(configuration):
     if configuration.app_jobs:
-        return [Table.standard(name) for name in configuration.queues]
+        return [Table.standard(name, fair=bool(configuration.tenants)) for name in configuration.queues]
     return [queue_table(configuration)]
 
 
@@ -59,18 +59,19 @@ def inbox_table(configuration):
 
 
 def side_file(configuration, folder):
-    """Return the SQLite file that holds whichever of a configuration's queue and inbox is not on the server."""
+    """Return the SQLite file that holds whichever of a configuration's queue and inbox or limit is not on the server."""
     return folder / f"{configuration.queue}-aside.db"
 
 
-def jobs(configuration, url):
-    broker = SqlBroker(url)
-    return Jobs(configuration, broker, lambda name: broker.queue(Table.standard(name), claim=Lease(LEASE)))
+def jobs(configuration, url, folder):
+    broker = SqlBroker(side_file(configuration, folder) if configuration.limits_apart else url)
+    limits = SqlBroker(url).limits() if configuration.limits_apart else None
+    return Jobs(configuration, broker, lambda name: broker.queue(Table.standard(name), claim=Lease(LEASE)), limits)
 
 
 def route(configuration, url, folder):
     if configuration.app_jobs:
-        return Route(None, jobs(configuration, url))
+        return Route(None, jobs(configuration, url, folder))
     database, table, first = SqlBroker(url), queue_table(configuration), relay_table(configuration)
     broker = SqlBroker(side_file(configuration, folder)) if configuration.queue_is_aside else database
     claims = {"lease": Lease(LEASE), "row lock": RowLock(), "advisory lock": AdvisoryLock(table.name + "-{id}")}

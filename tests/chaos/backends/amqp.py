@@ -5,7 +5,7 @@ import os
 import signal
 import sqlite3
 import time
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from types import MappingProxyType
 from urllib.parse import urlsplit
 
@@ -16,6 +16,7 @@ from proton.utils import BlockingConnection
 
 from tests.chaos.app.amqp import DELAYS, delays_file, jobs
 from tests.chaos.backends.base import Backend
+from tests.chaos.backends.tables import create_limits, side_session
 from tests.chaos.history import Leftovers
 from tests.chaos.messages import HEADER, id_in
 from tests.servers import activemq, rabbitmq
@@ -130,7 +131,19 @@ class RabbitMq(Amqp):
         if configuration.classic:  # `create` makes quorum queues, and keeps a queue that exists
             for queue in configuration.queues:
                 self._declare(queue, "classic", {})
-        trio.run(jobs(configuration, self.url).create)
+        trio.run(jobs(configuration, self.url, self.folder).create)
+        if configuration.is_limited:
+            with side_session(configuration, self.folder) as execute:
+                execute("PRAGMA journal_mode = WAL")
+                create_limits(execute, "sqlite")
+
+    @contextmanager
+    def without_limits(self):
+        """Hold the write lock of each file of limits."""
+        with ExitStack() as stack:
+            for each in self.configurations.values():
+                stack.enter_context(side_session(each, self.folder))("BEGIN IMMEDIATE")
+            yield
 
     def _manage(self, *request):
         return manage(Node(DEFAULT_VERSION, self.url, self.server.management_url), *request)
@@ -175,7 +188,7 @@ class Artemis(Amqp):
             self.create_inboxes()
             for each in self.configurations.values():
                 if each.app_jobs:
-                    trio.run(jobs(each, self.url).create)
+                    trio.run(jobs(each, self.url, self.folder).create)
                 else:
                     self.take_all(each.queue)  # creates it
             yield

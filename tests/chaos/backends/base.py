@@ -77,6 +77,13 @@ class Backend:
     def is_up(self):
         raise NotImplementedError
 
+    @contextmanager
+    def without_limits(self):
+        """Make the database of the limits unusable."""
+        self.stop()
+        yield
+        self.start()
+
     def fill_disk(self):
         self.disk.fill()
 

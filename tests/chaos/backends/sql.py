@@ -15,7 +15,7 @@ from pymysql.constants import ER
 from links.sql import Outbox, SqlBroker
 from tests.chaos.app.sql import GROUP, effects_table, queue_tables, relay_table, ticks_table
 from tests.chaos.backends.base import Backend
-from tests.chaos.backends.tables import TIMEOUT, create_effects, read_effects, session_of, side_session
+from tests.chaos.backends.tables import TIMEOUT, create_effects, create_limits, read_effects, session_of, side_session
 from tests.chaos.history import Leftovers
 from tests.chaos.messages import HEADER, id_in
 from tests.servers import mysql, postgres
@@ -64,6 +64,8 @@ class Sql(Backend):
                     execute(statement)
             with self.session(each) as execute:
                 create_effects(execute, each, self.dialect)
+                if each.is_limited:
+                    create_limits(execute, self.dialect)
 
     def _unfinished(self, configuration):
         """Return a query for the bodies of the unfinished messages."""
@@ -256,6 +258,14 @@ class Sqlite(Sql):
 
     def is_up(self):
         return True
+
+    @contextmanager
+    def without_limits(self):
+        """Hold the write lock of every file."""
+        with ExitStack() as stack:
+            for each in self.configurations.values():
+                stack.enter_context(self.session(each))("BEGIN IMMEDIATE")
+            yield
 
     @contextmanager
     def slow_commits(self, _seconds):

@@ -1,9 +1,11 @@
 """Plain SQL for the handlers' effects and the inboxes' records, on the server or in a SQLite file beside it."""
 # ruff: noqa: S608 -- the names in the statements are the lab's own
 
+import re
 import sqlite3
 from contextlib import closing, contextmanager
 
+from links.sql import SqlBroker
 from tests.chaos.app.sql import effects_table, inbox_table, side_file
 
 TIMEOUT = 30
@@ -38,6 +40,12 @@ def create_effects(execute, configuration, dialect):
     columns = f"id {_SERIAL[dialect]} PRIMARY KEY, message text, padding text"
     execute(f"CREATE TABLE {effects_table(configuration)} ({columns})")
     for statement in inbox_table(configuration).ddl_statements(dialect) if configuration.inbox else ():
+        execute(statement)
+
+
+def create_limits(execute, dialect):
+    script = SqlBroker("sqlite:///never-opened.db").limits().ddl(dialect)
+    for statement in re.split(r";$", script, flags=re.MULTILINE)[:-1]:
         execute(statement)
 
 
