@@ -1,4 +1,4 @@
-"""Trials of limits, each with a server, three workers and a backlog of its own. The checker judges them as any fault."""
+"""Trials of limits, each with a server, three workers and a backlog of its own."""
 
 import time
 from contextlib import contextmanager

@@ -3,15 +3,16 @@
 import attrs
 import pytest
 
-from tests.chaos import soak
+from tests.chaos import limits, soak
 from tests.chaos.checker import check
 from tests.chaos.configurations import BREAKER_MAX_WAIT, JOBS, MAX_ATTEMPTS, of_server
 from tests.chaos.history import FAILED, Call, Episode, Exit, History, Leftovers, Publish, Sample
-from tests.chaos.messages import BAD, DELAY, PLAIN, POISON, RETRY, THROTTLED, TWIN
+from tests.chaos.messages import BAD, DELAY, OUTLASTS, PLAIN, POISON, RETRY, THROTTLED, TWIN
 
 CONFIGURATIONS = of_server("pubsub") | of_server("rabbitmq") | of_server("postgres")
 CONFIGURATIONS |= {each.name: each for each in JOBS}
 CONFIGURATIONS["alone"] = attrs.evolve(CONFIGURATIONS["job-trio"], name="alone", workers=("a",))
+CONFIGURATIONS["api-apart"] = next(each for each in limits.CONFIGURATIONS if each.name == "api-apart")
 INJECTED, HEALED, ENDED = 10.0, 50.0, 200.0
 
 
@@ -714,4 +715,82 @@ def test_the_effects_of_each_key_keep_their_order(same_key, missed):
     story.handled("m", 1)
     story.handled(next(each for each in map(str, range(100)) if (key_of(each) == key_of("m")) == same_key), 2)
     story.server.effects.reverse()
+    assert story.missed() == missed
+
+
+def ids_where(function, value, count):
+    """Return so many ids for which a method of a configuration has this value."""
+    return [each for each in map(str, range(1000)) if function(each) == value][:count]
+
+
+def limited(name, starts, seconds=0.01, kind=PLAIN, **effects):
+    """Return a story with a call at each of these times. Under a limit for each key, all have one key."""
+    story = Story(name, **effects)
+    key_of = CONFIGURATIONS[name].key_of
+    for message, start in zip(ids_where(key_of, key_of("0"), len(starts)), starts, strict=True):
+        story.publish(message, start - 0.5, kind)
+        story.call(message, start, seconds=seconds)
+    return story
+
+
+@pytest.mark.parametrize("name", ["limit", "limit-keys"])
+@pytest.mark.parametrize(("extra", "missed"), [(0, []), (1, ["limits"])])
+def test_a_call_beyond_a_limits_slots_is_found(name, extra, missed):
+    starts = [2 + number / 5 for number in range(CONFIGURATIONS[name].slots + extra)]
+    assert limited(name, starts, seconds=2).missed() == missed
+
+
+@pytest.mark.parametrize(
+    ("name", "later", "missed"),
+    [("limit", 20, ["limits"]), ("limit", 30, []), ("limit-keys", 2, ["limits"]), ("limit-keys", 7, [])],
+)
+def test_a_worker_that_is_frozen_keeps_its_slots_until_they_expire(name, later, missed):
+    story = limited(name, [INJECTED - 1] * CONFIGURATIONS[name].slots + [INJECTED + later], 35, interrupts=("a",))
+    assert [each for each in story.missed() if each == "limits"] == missed
+
+
+@pytest.mark.parametrize("name", ["limit", "limit-keys"])
+@pytest.mark.parametrize(("extra", "missed"), [(1, []), (2, ["limits"])])
+def test_a_second_with_too_many_starts_is_found(name, extra, missed):
+    starts = [2 + number / 50 for number in range(CONFIGURATIONS[name].rate + extra)]
+    assert limited(name, starts).missed() == missed
+
+
+@pytest.mark.parametrize(("last", "missed"), [(20, []), (23, ["limits"])])
+def test_a_slot_that_has_not_come_back_is_found(last, missed):
+    assert limited("limit", [20, 20, last], seconds=2, kind=OUTLASTS, filled=21).missed() == missed
+
+
+@pytest.mark.parametrize("name", ["limit", "limit-keys"])
+@pytest.mark.parametrize(
+    ("start", "attempt", "missed"), [(20.9, 1, []), (21.2, 1, ["limits"]), (30.1, 1, []), (30.1, 2, ["attempts"])]
+)
+def test_a_slow_down_stops_calls_and_uses_no_attempt(name, start, attempt, missed):
+    story = limited(name, [31, start], refuses_calls=True)
+    refused, other = story.history.calls
+    story.call(refused, 20, "RetryAfter", delay=10, counted=False, slows_down=True)
+    story.history.calls[other][0].attempt = attempt
+    assert story.missed() == missed
+
+
+@pytest.mark.parametrize(
+    ("start", "problem", "missed"),
+    [(0.5, "limit 'api-apart'", []), (2, "limit 'api-apart'", ["limits"]), (0.5, "something else", ["reports"])],
+)
+def test_a_limit_must_wait_for_its_database_and_say_so(start, problem, missed):
+    story = limited("api-apart", [INJECTED + start], limits_down=True, server_starting=HEALED)
+    for worker in "abc":
+        story.history.samples.append(Sample(f"{worker}-1", story.name, HEALED - 1, True, True, (problem,)))
+    assert story.missed() == missed
+
+
+@pytest.mark.parametrize(("start", "missed"), [(24, []), (26, ["progress"])])
+def test_a_job_that_gets_nothing_of_a_shared_limit_is_found(start, missed):
+    story = Story("limit", turn_within=5)
+    job_of = CONFIGURATIONS["limit"].job_of
+    for second, message in enumerate(ids_where(job_of, 0, 10)):
+        story.handled(message, 20 + second)
+    (starved,) = ids_where(job_of, 1, 1)
+    story.publish(starved, 20)
+    story.call(starved, start)
     assert story.missed() == missed

@@ -395,7 +395,7 @@ async def refuse_dead_letters(world: World, step: Any) -> None:
     _inject(world, fault, step.seconds, partial(server.close, dead), partial(server.reopen, dead))
 
 
-@action(2, seconds=(5, 0.5, 60))
+@action(2, seconds=(5, 0.5, 40))
 async def stop_limits(world: World, step: Any) -> None:
     """Make the limits' database fail for everyone, while the queues work."""
 
@@ -407,7 +407,7 @@ async def stop_limits(world: World, step: Any) -> None:
     _inject(world, fault, step.seconds, partial(change, 1), partial(change, -1))
 
 
-@action(1, seconds=(5, 60), latency=(0.1, 0.5, 3))
+@action(1, seconds=(5, 40), latency=(0.1, 0.5, 3))
 async def slow_limits(world: World, step: Any) -> None:
     """Delay the answers of the limits' database."""
     change = partial(setattr, world.server, "limit_latency")

@@ -752,6 +752,11 @@ def scope_of(name: str, visit: Visit) -> object:
     return (visit.queue, visit.message.sent.key) if name == "tenant" else None
 
 
+def scopes_of(world: World, name: str, batch: list[Visit]) -> list[object]:
+    """Return the scope of each delivery that needs a turn. The suspect of a crash may start after that of its key."""
+    return [scope_of(name, each) for each in batch if not (name == "tenant" and world.is_suspect(each))]
+
+
 def numbers_since(world: World, name: str, since: float) -> tuple[list[float], list[float]]:
     """Return the concurrencies and the rates that the workers since this time have had for a limit."""
     workers = (each for each in world.workers if each.ended >= since)
@@ -766,7 +771,7 @@ def calls_under(world: World, name: str) -> list[list[Visit]]:
 def starts_under(world: World, name: str, scope: object) -> list[tuple[float, int]]:
     """Return the time and the number of messages of the latest calls that count together, the newest first."""
     starts = (each for each in reversed(world.starts[-30:]) if name in each.consumer.limits)
-    sizes = ((each.time, sum(scope_of(name, visit) == scope for visit in each.batch)) for each in starts)
+    sizes = ((each.time, scopes_of(world, name, each.batch).count(scope)) for each in starts)
     return [(time, size) for time, size in sizes if size]
 
 
@@ -826,7 +831,7 @@ def no_limit_has_too_many_calls(world: World, consumer: Consumer, batch: list[Vi
 def no_limit_has_too_many_starts(world: World, consumer: Consumer, batch: list[Visit]) -> None:
     """No period has more starts than the rate allows, plus one. A batch delays the next by its size."""
     for name in consumer.limits:
-        for scope in {scope_of(name, visit) for visit in batch}:
+        for scope in dict.fromkeys(scopes_of(world, name, batch)):
             started = 0
             for time, size in starts_under(world, name, scope):
                 started += size
@@ -840,7 +845,7 @@ def no_limit_has_too_many_starts(world: World, consumer: Consumer, batch: list[V
 def a_slow_down_is_obeyed(world: World, consumer: Consumer, batch: list[Visit]) -> None:
     """A fault can keep a worker from storing it."""
     for name in consumer.limits:
-        for each in (each for visit in batch for each in slow_downs_of(world, name, scope_of(name, visit))):
+        for each in (each for scope in scopes_of(world, name, batch) for each in slow_downs_of(world, name, scope)):
             process = each.visit.consumer.worker.process
             if each.began + SPREADING < now() < each.ended - ROUNDING and not was_hit(world, each.visit):
                 excused = world.troubled(each.visit.queue, process, each.began - RECOVERY, each.began + SPREADING)
@@ -864,7 +869,9 @@ def health_names_the_limit(world: World) -> None:
         return has_work(world, each) and not is_excused
 
     for consumer, since in lasting(world, "waits in silence", waits_in_silence):
-        assert not overdue(world, consumer, since), f"{consumer} has waited since {since:g} s, and health names no limit"
+        assert not overdue(world, consumer, since), (
+            f"{consumer} has waited since {since:g} s, and health names no limit"
+        )
 
 
 @check("idle")

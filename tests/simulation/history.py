@@ -32,8 +32,8 @@ Step = tuple[str, dict[str, Any]]
 MAX_READINGS = 500_000
 """Readings of the clock at one instant, after which tasks are taken to be spinning."""
 MAX_SHRINKS = 200
-LONGEST_WITH_LIMITS = 45
-"""The most seconds of a step with limits. That outlasts a share, whose renewals would make hours slow to play."""
+SHORTENED = {20: 2, 30: 3, 99: 5, 100: 5, 300: 20, 700: 12, 900: 45, 1000: 10, 4000: 45, 7200: 45}
+"""What replaces long times and counts under limits, whose renewals are slow to play. The longest outlast a share."""
 
 
 @attrs.frozen
@@ -62,7 +62,13 @@ class Failure:
 
 
 def draw(
-    seed: int, *, inbox: bool = False, keys: bool = False, jobs: bool = False, outages: bool = False, limits: bool = False
+    seed: int,
+    *,
+    inbox: bool = False,
+    keys: bool = False,
+    jobs: bool = False,
+    outages: bool = False,
+    limits: bool = False,
 ) -> History:
     """Draw a history. Each leaves out some actions and options, so that the others meet more often."""
     rng = seeded_rng(seed)
@@ -89,8 +95,7 @@ def draw(
             declared = declared or {key: drawn[key] for key in (*LIMITS, "fair")}
             drawn |= declared
         if limits:
-            drawn |= {key: LONGEST_WITH_LIMITS for key in ("seconds", "then") if drawn.get(key, 0) > 60}
-            drawn |= {"times": 5} if drawn.get("times") == 99 else {}
+            drawn |= {key: SHORTENED[drawn[key]] for key in ("seconds", "then", "times") if drawn.get(key) in SHORTENED}
         steps.append((name, {key: value for key, value in drawn.items() if value != choices[key][0]}))
     return History(seed, rng.choice([1, 1, 2, 3]), steps, inbox)
 

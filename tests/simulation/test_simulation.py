@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -17,10 +18,11 @@ from links.sql.connections.transactions import Transaction
 from links.sql.consuming.handler_transactions import InboxTransaction
 from links.sql.inbox.store import InboxStore
 from settlement import FinalStatus, OutgoingMessage
+from settlement.key_limits import KeyUse
 from settlement.memory import Accept, PutBack
 from settlement.plans import Plan
 from tests.faults.schedule import chosen, sized
-from tests.simulation.actions import ACTIONS
+from tests.simulation.actions import ACTIONS, ONLY_WITH_LIMITS
 from tests.simulation.checks import CHECKS, is_acknowledged
 from tests.simulation.history import History, Step, draw, explain, play, shrink
 from tests.simulation.known_faults import RELEASE, RELEASED, UNRELEASED
@@ -42,6 +44,9 @@ FULL_WITH_JOBS = 10
 SEEDS_WITH_JOBS = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_JOBS, long=2000)))
 FULL_WITH_OUTAGES = 15
 SEEDS_WITH_OUTAGES = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_OUTAGES, long=1000)))
+FULL_WITH_LIMITS = (2, 6, 24, 30, 32, 36, 54, 59, 64, 74)
+"""These few make every choice that concerns limits."""
+SEEDS_WITH_LIMITS = chosen("SETTLEMENT_SEED", sized(fast=FULL_WITH_LIMITS[:3], full=FULL_WITH_LIMITS, long=range(1000)))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -80,6 +85,17 @@ def test_the_promises_hold_in_outages_that_leases_survive(seed: int) -> None:
         pytest.fail(explain(history, failure), pytrace=False)
 
 
+def with_limits(seed: int) -> History:
+    return draw(seed, keys=seed % 7 == 6, outages=seed % 2 == 1, limits=True)
+
+
+@pytest.mark.parametrize("seed", SEEDS_WITH_LIMITS)
+def test_the_promises_hold_with_fair_jobs_and_limits(seed: int) -> None:
+    history = with_limits(seed)
+    if failure := play(history):
+        pytest.fail(explain(history, failure), pytrace=False)
+
+
 async def do_nothing(*_arguments: object) -> None:
     await trio.sleep_forever()
 
@@ -109,6 +125,83 @@ def test_a_planted_bug_is_found_in_a_worker_that_is_cut_off(check: str, monkeypa
     assert play(History(0, 3, steps)) is None
     monkeypatch.setattr(*bug)
     assert play(History(0, 3, steps), [check]).check == check
+
+
+def give_every_slot(_limit: object, _state: object, live: Any, request: Any, _now: float) -> dict[str, int]:
+    return {name: live[name].wanted for name in request.wishes if name in live}
+
+
+def serve_the_first_key(room: int, keys: Iterable[str]) -> dict[str, int]:
+    return dict.fromkeys(sorted(keys)[:1], room) if room else {}
+
+
+SLOTS = (1, None)
+RATE = (None, 0.5)
+PLANTED_IN_LIMITS = [
+    ("no_limit_has_too_many_calls", {"vendor": SLOTS}, [], "settlement.shares._give_slots", give_every_slot),
+    ("no_limit_has_too_many_calls", {"tenant": SLOTS}, [], "links.memory.turns.Turns._use", lambda *_: KeyUse()),
+    ("no_limit_has_too_many_starts", {"vendor": RATE}, [], "settlement.shares.State.next_turn", lambda *_: 0),
+    ("no_limit_has_too_many_starts", {"tenant": RATE}, [], "settlement.key_limits.Pace.next_time", lambda *_: 0),
+    (
+        "a_slow_down_is_obeyed",
+        {"vendor": RATE},
+        [("publish", {"count": 3, "slows": "vendor", "then": 20})],
+        "actors.supervision.share_keeper.ShareKeeper.slow_down",
+        lambda *_: None,
+    ),
+    (
+        "a_slow_down_is_obeyed",
+        {"tenant": RATE},
+        [("publish", {"count": 3, "tenants": 1, "slows": "tenant", "then": 20})],
+        "links.memory.turns.Turns.slow_down",
+        lambda *_: None,
+    ),
+    (
+        "nothing_starts_without_the_limits_database",
+        {"vendor": SLOTS},
+        [("stop_limits", {"then": 20})],
+        "actors.supervision.share.FRESH",
+        100,
+    ),
+    (
+        "progress_or_a_reason",
+        {"vendor": SLOTS},
+        [("kill", {}), ("kill", {"process": 1, "then": 40})],
+        "settlement.shares.EXPIRY",
+        70,
+    ),
+    (
+        "health_names_the_limit",
+        {"vendor": SLOTS},
+        [("kill", {}), ("kill", {"process": 1, "then": 40})],
+        "actors.running_subscription.RunningSubscription.waiting_for_limit",
+        None,
+    ),
+    (
+        "a_worker_gives_its_slots_back",
+        {"vendor": SLOTS, "grace": 0},
+        [("drain", {}), ("drain", {"worker": 1, "then": 2})],
+        "actors.supervision.share.Share.call_ended",
+        lambda *_: None,
+    ),
+    (
+        "keys_take_turns",
+        {"fair": True, "limit": 1},
+        [("publish", {"count": 9, "seconds": 1, "tenants": 2, "then": 20})],
+        "links.memory.turns.divide",
+        serve_the_first_key,
+    ),
+]
+
+
+@pytest.mark.parametrize("planted", PLANTED_IN_LIMITS, ids=lambda each: f"{each[0]}-{next(iter(each[1]))}")
+def test_a_planted_bug_is_found_in_a_limit(planted: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    check, options, steps, *bug = planted
+    starts = [("start", {"worker": number, "process": number, "concurrency": 2, **options}) for number in (0, 1)]
+    history = History(0, 3, [*starts, ("publish", {"count": 9, "seconds": 1, "tenants": 2, "then": 0.5}), *steps])
+    assert play(history) is None
+    monkeypatch.setattr(*bug)
+    assert play(history, [check]).check == check
 
 
 def test_an_app_that_one_job_stops_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -285,6 +378,9 @@ def test_a_full_run_makes_every_choice_of_every_action() -> None:
     steps += [step for seed in range(3, 3 + FULL_WITH_KEYS) for step in draw(seed, keys=True).steps]
     steps += [step for seed in range(FULL_WITH_JOBS) for step in draw(seed, keys=seed % 3 == 2, jobs=True).steps]
     steps += [step for seed in range(FULL_WITH_OUTAGES) for step in draw(seed, keys=seed % 4 == 3, outages=True).steps]
+    for name, given in (step for seed in FULL_WITH_LIMITS for step in with_limits(seed).steps):
+        # Their other times are shortened.
+        steps.append((name, {key: value for key, value in given.items() if {name, key} & ONLY_WITH_LIMITS}))
     for name, action in ACTIONS.items():
         for key in action.choices.keys() - {"then", "ticks"}:
             values = action.choices[key]

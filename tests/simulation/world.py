@@ -26,6 +26,8 @@ QUEUES = ("a", "b")
 DEAD = {queue: f"dead-{queue}" for queue in QUEUES}
 CLOSE_TIMEOUT = 5.0
 QUIET = 60.0
+QUIET_WITH_LIMITS = 10.0
+"""Shorter, because time alone frees a limit."""
 TICK, TICK_QUEUE = 450, "a"
 """The interval and the queue of the schedule that workers can have."""
 HAS_STATES = hasattr(actors, "SubscriptionState")
@@ -301,7 +303,8 @@ class World:
 
     def idle(self, next_time: float) -> None:
         """Run the idle checks. While only timers such as lease renewals fire, do that every `QUIET` seconds."""
-        if self.eventful or next_time - self._checked > QUIET:
+        quiet = QUIET_WITH_LIMITS if self.server.limits or self.starts else QUIET
+        if self.eventful or next_time - self._checked > quiet:
             self.next_time, self._checked = next_time, now()
             for worker in self.slots.values():
                 worker.health, worker.statistics = worker.runtime.health(), worker.runtime.statistics()

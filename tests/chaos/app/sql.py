@@ -59,7 +59,7 @@ def inbox_table(configuration):
 
 
 def side_file(configuration, folder):
-    """Return the SQLite file that holds whichever of a configuration's queue and inbox or limit is not on the server."""
+    """Return the SQLite file that holds whichever of a configuration's queue, inbox and limit is not on the server."""
     return folder / f"{configuration.queue}-aside.db"
 
 
