@@ -60,7 +60,10 @@ class SuspectIntake(Intake):
         subscription = self._subscription
         backlog = self._backlog
         busy = self._session.pool.running > 0
-        parts = split(backlog.take_all(), subscription.policy, concurrency=subscription.concurrency, busy=busy)
+        concurrency = subscription.concurrency
+        may_reorder = concurrency > 1 or self._services.admission.has_deadlines
+        must_keep = may_reorder and self._services.isolation.was_in_vain
+        parts = split(backlog.take_all(), subscription.policy, concurrency=concurrency, busy=busy, must_keep=must_keep)
         self._suspects = parts.keep
         self._scope = trio.CancelScope()
         await self.release(parts.release)
@@ -76,7 +79,7 @@ class SuspectIntake(Intake):
         """Handle the first suspect once nothing else is in flight. Cancellation: the caller releases what is left."""
         backlog = self._backlog
         isolation = self._services.isolation
-        if self._services.admission.has_deadlines:
+        if self._services.admission.has_deadlines and not isolation.was_in_vain:
             return  # the suspect would miss its key's turn, so the next session claims it afresh
         await trio.sleep(QUIET)  # the stopped link releases the messages that were on their way
         await isolation.wait_for(self._until_handlers_have_ended, "the running handlers have finished")
@@ -101,6 +104,7 @@ class SuspectIntake(Intake):
 
             isolation.found(suspect)
             self._suspects = ()
+            suspect.start_by = None
             backlog.put([suspect])
             backlog.close()  # so that a batch does not wait for more
             while backlog or self._session.pool.running:

@@ -15,6 +15,9 @@ At concurrency 1 it always changes links, after handling the deliveries that are
 order of the messages and delays none. The subscriptions of a process isolate one at a time, but none waits for the
 others for longer than `LOCK_TIMEOUT`.
 
+A queue whose keys take turns may give the next session another message, or none in time. After such an isolation, the
+next suspect is kept. It may then start after the turn that the limit of its key has given it.
+
 For example, with `max_attempts=3` and concurrency 4, a handler is running when A (attempt 1), S (attempt 4) and B
 (attempt 2) arrive. The session releases A and B, keeps S, and handles it after the running handler has finished. If S
 kills the process, it comes back with attempt 5 and is dead-lettered, while A and B have lost no attempt.
@@ -80,15 +83,17 @@ class Split:
     release: Sequence[Received[Any]] = ()
 
 
-def split(waiting: Sequence[Received[Any]], policy: Policy, *, concurrency: int, busy: bool) -> Split:
+def split(
+    waiting: Sequence[Received[Any]], policy: Policy, *, concurrency: int, busy: bool, must_keep: bool = False
+) -> Split:
     """Decide which waiting deliveries to handle, keep and release, now that a crash suspect is among them.
 
-    `busy` is whether a handler is running.
+    `busy` is whether a handler is running, and `must_keep` whether a released suspect is unlikely to come next.
     """
     suspects = {each: index for index, each in enumerate(waiting) if policy.overrun(each.delivery) == 1}
     first = next(iter(suspects), None)
     ahead = 0 if first is None else suspects[first]
-    if concurrency > 1 and (busy or ahead):
+    if must_keep or (concurrency > 1 and (busy or ahead)):
         return Split(keep=[*suspects], release=[each for each in waiting if each not in suspects])
     if first is not None and first.claim is not None:  # the deliveries of a claim are handled together
         ahead = [each.claim for each in waiting].index(first.claim)
@@ -107,6 +112,11 @@ class Isolation:
         self._saw_suspect = False
         self._timed_out_on: object = None
         """The acquisition of the shared lock, by another subscription, that this one has given up waiting for."""
+
+    @property
+    def was_in_vain(self) -> bool:
+        """Whether the latest isolation got no suspect."""
+        return self.quiet > QUIET
 
     @asynccontextmanager
     async def exclusively(self) -> AsyncGenerator[None, None]:

@@ -56,6 +56,11 @@ RELEASED = {
 }
 
 UNRELEASED = {
+    "a suspect and another key take turns for ever": ("the run", History(0, 1, [
+        ("publish", {"result": "crash", "seconds": 1}),
+        ("start", {"tenant": (2, None), "concurrency": 2, "limit": 1, "then": 1.5}),
+        ("publish", {"then": 20}),
+    ])),
     "an empty release hides stuck handlers": ("stuck_handlers_are_reported", History(0, 1, [
         ("start", {"concurrency": 2, "process": 1, "then": 2}),
         ("publish", {"seconds": 7200, "then": 2}),

@@ -44,7 +44,7 @@ FULL_WITH_JOBS = 10
 SEEDS_WITH_JOBS = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_JOBS, long=2000)))
 FULL_WITH_OUTAGES = 15
 SEEDS_WITH_OUTAGES = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_OUTAGES, long=1000)))
-FULL_WITH_LIMITS = (2, 6, 24, 30, 32, 36, 54, 59, 64, 74)
+FULL_WITH_LIMITS = (18, 26, 32, 56, 59, 129, 133, 137, 152, 156, 175, 184)
 """These few make every choice that concerns limits."""
 SEEDS_WITH_LIMITS = chosen("SETTLEMENT_SEED", sized(fast=FULL_WITH_LIMITS[:3], full=FULL_WITH_LIMITS, long=range(1000)))
 
@@ -185,6 +185,13 @@ PLANTED_IN_LIMITS = [
         lambda *_: None,
     ),
     (
+        "only_failures_use_up_attempts",
+        {"tenant": SLOTS, "vendor": SLOTS},
+        [("resume", {"then": 5})],
+        "links.abc.Received.counts",
+        True,
+    ),
+    (
         "keys_take_turns",
         {"fair": True, "limit": 1},
         [("publish", {"count": 9, "seconds": 1, "tenants": 2, "then": 20})],
@@ -202,6 +209,16 @@ def test_a_planted_bug_is_found_in_a_limit(planted: Any, monkeypatch: pytest.Mon
     assert play(history) is None
     monkeypatch.setattr(*bug)
     assert play(history, [check]).check == check
+
+
+def test_a_suspect_is_handled_although_its_key_has_a_slow_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    def the_suspect_has_been_handled(world: World) -> None:
+        (message,) = world.messages.values()
+        assert message.visits[-1].finished < 100
+
+    monkeypatch.setitem(CHECKS, "end", [*CHECKS["end"], the_suspect_has_been_handled])
+    steps = [("publish", {"result": "crash"}), ("start", {"tenant": (None, 0.05), "then": 100})]
+    assert play(History(0, 1, steps)) is None
 
 
 def test_an_app_that_one_job_stops_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
