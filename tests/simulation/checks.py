@@ -581,6 +581,8 @@ def only_a_fault_repeats_work(world: World, _consumer: Consumer, batch: list[Vis
         assert visit.started is None or was_hit(world, visit), f"{visit} was handled twice"
         others = [each for each in visit.message.visits if each is not visit]
         done = [each for each in others if each.result in ("ack", "drop", "skipped") or each.end is None]
+        if visit.message.was_repeated:
+            continue
         if done and not any(was_hit(world, each) or was_interrupted(each) for each in visit.message.visits):
             raise AssertionError(f"{visit} repeats {done[0]}")
 
@@ -753,8 +755,11 @@ def scope_of(name: str, visit: Visit) -> object:
 
 
 def scopes_of(world: World, name: str, batch: list[Visit]) -> list[object]:
-    """Return the scope of each delivery that needs a turn. The suspect of a crash may start after that of its key."""
-    return [scope_of(name, each) for each in batch if not (name == "tenant" and world.is_suspect(each))]
+    """Return the scope of each delivery that needs a turn.
+
+    The suspect of a crash may start after its key's turn. The messages of a failed batch are tried again within theirs.
+    """
+    return [scope_of(name, each) for each in batch if name != "tenant" or not (world.is_suspect(each) or each.split)]
 
 
 def numbers_since(world: World, name: str, since: float) -> tuple[list[float], list[float]]:

@@ -70,6 +70,8 @@ class Message:
     visits: list[Visit] = attrs.Factory(list)
     withdrawn: bool = False
     """Whether the server has removed it because it was cancelled or replaced."""
+    was_repeated: bool = False
+    """Whether the confirmation of one of its retry copies was lost, so that the copy was published again."""
     slows: str | None = None
     """The limit that its delays slow down, in a worker that has it."""
 
@@ -609,6 +611,7 @@ class World:
     def _stored(self, queue: str, id: str, outgoing: OutgoingMessage) -> None:  # noqa: A002 -- as Delivery.id
         message = self.messages[outgoing.body]
         message.stored.add(id)
+        message.was_repeated |= bool(message.visits and self.server.store(queue).faults.lost_confirmations)
         self.stored[id] = queue, message
         for visit in message.visits:
             visit.dead_lettered |= queue in DEAD.values() and visit.end is None
