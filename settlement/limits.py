@@ -29,6 +29,9 @@ class Limit:
 
     A call in a thread keeps its slot until the thread ends, even after `within`.
 
+    With `per_key`, there are two exceptions to the rate. A message that is past its retry limit after a crash may start
+    later than its turn. Under `isolate_failures`, the messages of a failed batch are tried again without further turns.
+
     Raises:
         ValueError: The name or a number is invalid, or neither `concurrency` nor `rate` is given.
 

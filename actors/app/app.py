@@ -208,8 +208,8 @@ class App(Generic[S]):
                 third parameter. `lease` is how long a delivery stays reserved without a renewal, in seconds or as a
                 `timedelta`. It is 30 seconds by default on a queue table. On Pub/Sub it is the ack deadline, which is
                 60 seconds by default and can be 10 to 600 whole seconds. It does not limit how long a handler runs.
-                `limited_by` is a `Limit` or a list of them, of which one may have `per_key=True`. They hold across all
-                workers, whereas `concurrency` and `rate` apply to each.
+                `limited_by` is a `Limit` or a list of them, of which one may have `per_key=True`, and only one of the
+                others a rate. They hold across all workers, whereas `concurrency` and `rate` apply to each.
 
         Returns:
             The decorator.

@@ -31,6 +31,12 @@ def limits_of(job: str, limited_by: object) -> tuple[Limit, ...]:
             f"job {job!r} can have only one limit with per_key=True, but has {' and '.join(map(repr, per_key))}; put "
             "the concurrency and the rate in one Limit"
         )
+    if len(with_rate := [each.name for each in limits if each.rate is not None and not each.per_key]) > 1:
+        raise ValueError(
+            f"job {job!r} can have only one limit without keys that has a rate, but has "
+            f"{' and '.join(map(repr, with_rate))}. Each spaces its starts evenly, so they would seldom allow one at "
+            "the same moment; keep the rate that this job would reach first"
+        )
     return limits
 
 

@@ -760,3 +760,10 @@ async def test_a_long_slow_down_is_logged(autojump_clock, caplog):
         await trio.sleep(10)
 
     assert sum("slows down limit 'one' for 86400 s" in each.message for each in caplog.records) == 1
+
+
+def test_two_rates_without_keys_are_refused():
+    app = App(MemoryBroker())
+
+    with pytest.raises(ValueError, match="only one limit without keys that has a rate, but has 'twenty' and 'five'"):
+        app.handle(A, limited_by=[TWENTY_A_SECOND, Limit("five", concurrency=2, rate=5)])

@@ -181,7 +181,7 @@ async def job(world: World, step: Any) -> None:
     fair=(False, True),
     tenant=(None, None, None, None, *NUMBERS),
     vendor=(None, None, None, *NUMBERS),
-    region=(*[None] * 6, (1, None), (2, 5)),
+    region=(*[None] * 6, (1, None), (2, None)),
 )
 async def start(world: World, step: Any) -> None:
     await world.start(step)
