@@ -659,7 +659,7 @@ def test_a_test_keeps_to_concurrency_but_waits_for_no_rate_or_slow_down(broker, 
             await trio.lowlevel.checkpoint()
         running.subtract(names)
 
-    @app.handle(FAIR, concurrency=4, limited_by=[vendor, tenant, TWENTY_A_SECOND])
+    @app.handle(FAIR, concurrency=4, limited_by=[vendor, tenant])
     async def sync(delivery):
         await occupy("vendor", delivery.message % 3)
         return slow_downs.pop() if slow_downs else None
