@@ -35,8 +35,8 @@ EMPTY_AFTER: Final = 0.08
 """The seconds after which a link that has received nothing is taken to have an empty queue."""
 RECENT: Final = 0.25
 """The link may receive as many messages ahead as the job has started in this many seconds."""
-GATHER: Final = 0.1
-"""The most seconds for which a settlement waits for others, while enough messages are waiting for the limit."""
+GATHER: Final = 0.15
+"""The most seconds for which a settlement waits for others, while messages are waiting for the limit."""
 GATHER_FOR_KEYS: Final = 0.002
 """The same under a limit for each key, where the settlement is what frees the slot."""
 
@@ -235,11 +235,10 @@ class LimitedBacklog(Backlog):
 
     def _may_gather(self, settlements: int) -> bool:
         """Return whether calls are running, and the limit would not be left idle if their settlements were awaited."""
-        waiting = len(self._ready)
         running = self._capacity.taken - len(self) - settlements
         if running <= 0 or self.closed:
             return False
-        return self._admission.has_deadlines or waiting > max(running // 2, self._batch_size - 1)
+        return self._admission.has_deadlines or len(self._ready) >= self._batch_size
 
     # --- deadlines
 
