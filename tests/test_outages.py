@@ -112,7 +112,9 @@ async def test_probes_get_past_more_bad_messages_than_pubsub_has_prefetched():
 @pytest.mark.parametrize("outage", [0, 10])
 async def test_a_bad_message_does_not_fail_its_batch(transport, outage):
     healthy, service = [b"%d" % n for n in range(19)], Service(outage)
-    bodies, options = [*healthy[:2], b"bad", *healthy[2:]], {"breaker": breaker()} if outage else {}
+    bodies, options = [*healthy[:2], b"bad", *healthy[2:]], {}
+    if outage:  # If the bad message is the last to fail, no success exposes it, and only the patience ends its retries.
+        options["breaker"] = Breaker(on=ConnectionError, wait=0.02, max_wait=0.04, patience=10)
     assert await consume(transport, bodies, service, size=5, concurrency=2, isolate_failures=True, **options) == [
         b"bad"
     ]

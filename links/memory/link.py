@@ -215,8 +215,9 @@ class MemoryLink(Link[bytes]):
             return
         self._end_reason = (kind, why)
         self._ended.set()
-        for received in [*self.unsettled]:
-            self.store.return_unsettled(self.release(received), why, counted=received.counts or not orderly)
+        for received, message in [*self.unsettled.items()]:
+            self.store.return_unsettled(message, why, counted=received.counts or not orderly)
+            self.release(received)
         self.store.links.remove(self)
         self.store.wake()
 

@@ -218,6 +218,7 @@ async def test_many_keys_with_only_delayed_rows_are_not_searched_for_each_messag
 @everywhere
 async def test_a_few_busy_keys_need_no_search_for_each_message(site, monkeypatch):
     monkeypatch.setattr("links.sql.leases.fair_turns._WITHOUT_SEARCH", NEVER)
+    monkeypatch.setattr(KeyStatements, "PAGE", 128)  # On MySQL, a page's size also limits the rows that it reads.
     await publish(site, *(f"{key}/{n}" for n in range(30) for key in "ab"))
     pages = record_calls(monkeypatch, KeyTurns, "page_read")
     app, seen = recording(site)
