@@ -13,26 +13,13 @@ import attrs
 
 from links.extras import DJANGO_PREFERS_PSYCOPG, missing_extra
 from links.sql.ids import new_text_id
+from links.sql.roles import QUEUE_ROLES
 from links.sql.sqlalchemy_tables import DIALECTS, declare
 from links.sql.times import NOW, TimeFormat, parse_format
 from settlement.aliases import AttributeAlias
 
 R = TypeVar("R")
 M = TypeVar("M")
-_ROLES = (
-    "id",
-    "payload",
-    "group",
-    "priority",
-    "partition_key",
-    "retry_after",
-    "attempt",
-    "processed_at",
-    "locked_until",
-    "headers",
-    "dead_at",
-    "unique_key",
-)
 IdType: TypeAlias = Literal["integer", "text", "uuid"]
 _REQUIRED_OUTBOX_ROLES = ("id", "name", "payload", "sent_at")
 _OUTBOX_ROLES = (*_REQUIRED_OUTBOX_ROLES, "headers", "partition_key", "processed_at")
@@ -337,7 +324,7 @@ class Table(Generic[R]):
 
     def __attrs_post_init__(self) -> None:
         split_name(self.name)
-        roles_by_column = _check_roles(self.name, {role: getattr(self, role) for role in _ROLES}, required=("id",))
+        roles_by_column = _check_roles(self.name, {role: getattr(self, role) for role in QUEUE_ROLES}, required=("id",))
         if unknown := sorted(self.generated - roles_by_column.keys()):
             raise ValueError(f"generated may only list columns that have a role in {self.name!r}, not {unknown}")
         formats = self.times.values() if isinstance(self.times, Mapping) else [self.times]
@@ -503,7 +490,7 @@ class Table(Generic[R]):
     @property
     def roles(self) -> Mapping[str, str]:
         """A mapping from each configured role to its column name."""
-        return {role: column for role in _ROLES if (column := getattr(self, role)) is not None}
+        return {role: column for role in QUEUE_ROLES if (column := getattr(self, role)) is not None}
 
     def check_group(self, group: str | None) -> None:
         """Check that a group is given if, and only if, the table has a group column.

@@ -19,6 +19,7 @@ from links.sql.mysql.errors import NO_SUCH_TABLE, code_of
 from links.sql.mysql.read_only import IS_READ_ONLY
 from links.sql.mysql.session import MysqlSession, literal
 from links.sql.mysql.statements import Index, MysqlColumn, MysqlSchema, MysqlStatements, MysqlTime, sorted_by
+from links.sql.roles import ROLES, declarations
 from links.sql.schemas.catalog import GRANT, NOT_UNIQUE, Catalog, composite_key_problem
 from links.sql.schemas.validate import times_hint
 from links.sql.table import Table, split_name
@@ -126,12 +127,9 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
 
     ddl = DDL
     advice: ClassVar[Mapping[str, str]] = {
-        **DDL.types,
+        **declarations(DDL.types),
         "group": DDL.types["name"],
         "id": "BIGINT AUTO_INCREMENT PRIMARY KEY",
-        "sent_at": DDL.types["retry_after"],
-        "dead_at": DDL.types["processed_at"],
-        "dead_since": DDL.types["retry_after"],
         "payload": "LONGBLOB, LONGTEXT or JSON",
         "headers": "JSON or LONGTEXT",
     }
@@ -270,16 +268,16 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
 
     def column_problem(self, schema: MysqlSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
         found = schema[column]
-        remedy = f"declare it {self.advice.get(role)}"
+        remedy = f"declare it {self.advice[role]}"
         if role == "group" and fifo and found.folds:
             return (
                 "has a collation that can treat different names as equal, but FIFO groups need exact comparison; "
                 f"{remedy}"
             )
-        if role in ("locked_until", "retry_after", "processed_at", "dead_at", "sent_at") and found.on_update:
+        if ROLES[role].is_time and role != "dead_since" and found.on_update:  # The library never writes `dead_since`.
             return f"has ON UPDATE CURRENT_TIMESTAMP, so every write to the row would overwrite it; {remedy}"
         local = found.base_type == "datetime" and not found.time.stored and _LOCAL_TIME.search(found.default or "")
-        if role in ("retry_after", "sent_at", "dead_since") and local:
+        if ROLES[role].defaults_to_now and local:
             return (
                 f"is {found.type} with the default {found.default}, which uses the session's time zone, but the "
                 f"library reads DATETIME values as UTC; {remedy}, or TIMESTAMP(6){times_hint(found)}"

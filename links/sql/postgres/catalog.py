@@ -20,6 +20,7 @@ from links.sql.postgres.statements import (
     PostgresSchema,
     PostgresTime,
 )
+from links.sql.roles import declarations
 from links.sql.schemas.catalog import NOT_UNIQUE, Catalog, Shape, composite_key_problem
 from links.sql.table import Table, defaults_of, split_name
 
@@ -258,8 +259,7 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
 
     ddl = DDL
     advice: ClassVar[Mapping[str, str]] = {
-        **DDL.types,
-        "sent_at": DDL.types["retry_after"],
+        **declarations(DDL.types),
         "payload": "bytea, text or jsonb",
         "headers": "jsonb or text",
     }

@@ -18,6 +18,7 @@ from links.sql.model.ddl import claim_index, order_indexes
 from links.sql.model.schema import Column, ForeignKey, TableSchema
 from links.sql.model.session import Failure, Parameters, Session, StatementFailed
 from links.sql.model.statements import QueueSpec, Statements, key_columns, no_unique_index
+from links.sql.roles import ROLES
 from links.sql.schemas.catalog import GRANT, Catalog
 from links.sql.table import InboxColumns, OutboxTable, Table, fields_of, keys_take_turns, split_name, time_format
 from links.sql.times import parse_format
@@ -29,7 +30,6 @@ CREATE_OWN_TABLE: Final = "create it with `trio-settlement create` or a migratio
 """The remedy for a missing table of pauses or limits."""
 RENAME_JOB: Final = "give the job or its table another name"
 _MOVE: Final = "the statement that moves dead letters"
-_TIME_ROLES: Final = ("locked_until", "retry_after", "processed_at", "dead_at", "sent_at")
 _IN_PLACE: Final = (
     "keep dead letters in this table: name a nullable time column in both Table(…, dead_at=…) and "
     "Policy(…, dead_letter=…)"
@@ -293,7 +293,7 @@ class Validator:
                 continue
             if role == "id":
                 problem = await self._id_problem(schema, table)
-            elif role in _TIME_ROLES:
+            elif ROLES[role].is_time:
                 problem = await self._time_problem(schema, table, role, name)
             else:
                 problem = self._value_problem(schema, role, schema[name])
@@ -329,7 +329,7 @@ class Validator:
             return False
 
     def _time_remedy(self, role: str, column: Column) -> str:
-        return f"declare it {self._catalog.declaration('processed_at' if role == 'dead_at' else role, column)}"
+        return f"declare it {self._catalog.declaration(role, column)}"
 
     async def _time_type_problem(
         self, schema: TableSchema[Column], table: Table[Any], name: str, role: str = "processed_at"
@@ -360,7 +360,7 @@ class Validator:
                 return f"has no default, so the age of a record would be unknown; {remedy}"
             if not await catalog.default_is_now(self._session, column):
                 return f"has the default {column.default}, which is not the current time; {remedy}"
-        elif role not in ("retry_after", "sent_at"):
+        elif not ROLES[role].defaults_to_now:
             leased = role == "locked_until"
             if not column.nullable:
                 row = "a row that is not leased" if leased else "an unfinished row"
@@ -372,7 +372,7 @@ class Validator:
 
     def _value_problem(self, schema: TableSchema[Column], role: str, column: Column) -> str | None:
         """Return why the type of a column that holds neither ids nor times does not suit its role, or None."""
-        remedy = f"declare it {self._catalog.advice.get('group' if role == 'name' else role)}"
+        remedy = f"declare it {self._catalog.advice[role]}"
         if role == "attempt":
             if not column.integer:
                 return f"is {column.type}, but must have an integer type; {remedy}"

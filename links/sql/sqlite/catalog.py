@@ -17,6 +17,7 @@ from links.errors import OperationFailed
 from links.sql.model.schema import Column, ForeignKey
 from links.sql.model.session import Parameters, Result, StatementFailed
 from links.sql.model.statements import Statements, all_of
+from links.sql.roles import ROLES, declarations
 from links.sql.schemas.catalog import NOT_UNIQUE, Catalog
 from links.sql.schemas.validate import times_hint
 from links.sql.sqlite.ddl import DDL, DEFAULTS
@@ -135,7 +136,10 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
     """Reads table definitions and query plans from SQLite, and makes the checks that only SQLite needs."""
 
     ddl = DDL
-    advice: ClassVar[Mapping[str, str]] = {**DDL.types, "id": f"{DDL.types['id']} (not INT, DESC or WITHOUT ROWID)"}
+    advice: ClassVar[Mapping[str, str]] = {
+        **declarations(DDL.types),
+        "id": f"{DDL.types['id']} (not INT, DESC or WITHOUT ROWID)",
+    }
     time_types = "REAL (Unix seconds), INTEGER (Unix microseconds) or TEXT (ISO 8601 in UTC)"
     cheap_fingerprint = True
 
@@ -291,8 +295,8 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
 
     def column_problem(self, schema: SqliteSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
         found = schema[column]
-        # With `Table.times`, inserts set these two columns themselves.
-        uses_default = role in ("retry_after", "sent_at") and not found.time.stored
+        # With `Table.times`, inserts set such a column themselves. A purge accepts any default of `dead_since`.
+        uses_default = ROLES[role].defaults_to_now and role != "dead_since" and not found.time.stored
         if role != "locked_until" and not uses_default:
             return None
         value = evaluate_default(found.type, found.default)
@@ -315,9 +319,9 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
 
     def declaration(self, role: str, column: Column) -> str:
         declared = column.type if column.type in DEFAULTS else "REAL"
-        if role in ("retry_after", "sent_at"):
+        if ROLES[role].defaults_to_now:
             return f"{declared} NOT NULL DEFAULT {DEFAULTS[declared]}"
-        return declared if role in ("locked_until", "processed_at") else self.advice[role]
+        return declared if ROLES[role].is_time else self.advice[role]
 
     async def claim_scan(self, session: SqliteSession, statements: Statements[SqliteSchema]) -> str | None:
         table = statements.table
