@@ -30,6 +30,7 @@ from actors.supervision.drain import Drain
 from actors.supervision.pause_follower import PauseFollower, PauseTable
 from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_of, warn_of_doubtful_times
+from actors.supervision.set_waker import wakers_of
 from actors.supervision.share_keeper import StoreCheck, keepers_of
 from actors.supervision.startup import StartUp
 from actors.supervision.stored_delay_relay import StoredDelayRelay, relay_subscriptions
@@ -170,6 +171,7 @@ class Runtime:
         self._share_keepers = keepers_of(
             (running.admission, limiting_of(running.subscription).store) for running in self._subscriptions.values()
         )
+        self._set_wakers = wakers_of((running.source, running.recorder) for running in self._subscriptions.values())
 
         self._ran = self._started = False
         self._gave_up: LinkGaveUp | None = None
@@ -599,6 +601,8 @@ class Runtime:
                         nursery.start_soon(self._run_schedules)
                     for instrument in self._instruments:
                         watchers.start_soon(instrument.run_alongside, self)
+                    for waker in self._set_wakers:
+                        watchers.start_soon(waker.run, name=f"{waker.store.broker.name}: waker of closing jobs")
                     for relay in self._relays:
                         watchers.start_soon(relay.withdraw_stale_reports)
             watchers.cancel_scope.cancel()

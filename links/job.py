@@ -7,6 +7,7 @@ from typing import Any, Final, Generic, TypeVar, overload
 
 from links.abc import Broker, Source
 from links.typed_json import encoder_for, from_json
+from settlement.sets import SetRoles
 
 __all__ = ["Job"]
 
@@ -35,6 +36,9 @@ class Job(Generic[T]):
         ordered: Whether messages with the same `key` are handled in order, one at a time.
         fair: Whether keys take turns, so that many messages with one `key` do not delay those of another. Messages
             with the same key can run at once, and in any order. A `Limit` with `per_key=True` needs this.
+        member: Whether messages can be members of job sets, by being published with `member_of=`.
+        closing: Whether each message closes a job set. It is published with `after=`, and is handled when no member of
+            that set is left.
         table: A `links.sql.Table` to use instead of the standard table of this name.
         broker: A broker to use instead of the application's.
         source: A source to use instead of the queue that the broker would choose, such as `broker.queue(…)` with
@@ -46,7 +50,7 @@ class Job(Generic[T]):
         decode: Converts a body to a message, and raises `ValueError` if it is invalid.
         broker: The job's own broker or that of its source, or None.
         source: The job's own source, or None.
-        options: Those of `unique_key`, `priority`, `ordered`, `fair` and `table` that are set.
+        options: Those of `unique_key`, `priority`, `ordered`, `fair`, `member`, `closing` and `table` that are set.
 
     Raises:
         ValueError: The name is invalid, or the options conflict.
@@ -64,6 +68,8 @@ class Job(Generic[T]):
         priority: bool = False,
         ordered: bool = False,
         fair: bool = False,
+        member: bool = False,
+        closing: bool = False,
         table: object = None,
         broker: Broker | None = None,
         source: Source[Any] | None = None,
@@ -79,6 +85,8 @@ class Job(Generic[T]):
         priority: bool = False,
         ordered: bool = False,
         fair: bool = False,
+        member: bool = False,
+        closing: bool = False,
         table: object = None,
         broker: Broker | None = None,
         source: Source[Any] | None = None,
@@ -94,6 +102,8 @@ class Job(Generic[T]):
         priority: bool = False,
         ordered: bool = False,
         fair: bool = False,
+        member: bool = False,
+        closing: bool = False,
         table: object = None,
         broker: Broker | None = None,
         source: Source[Any] | None = None,
@@ -108,6 +118,8 @@ class Job(Generic[T]):
         priority: bool = False,
         ordered: bool = False,
         fair: bool = False,
+        member: bool = False,
+        closing: bool = False,
         table: object = None,
         broker: Broker | None = None,
         source: Source[Any] | None = None,
@@ -118,6 +130,7 @@ class Job(Generic[T]):
                 f"letter but not with 'dead_', unlike {name!r}; for a queue with another name, pass table= or source="
             )
         flags = {"unique_key": unique_key, "priority": priority, "ordered": ordered, "fair": fair}
+        flags |= {"member": member, "closing": closing}
         for option, value in flags.items():
             if not isinstance(value, bool):
                 raise TypeError(f"job {name!r}: {option} must be True or False, not {value!r}")
@@ -147,6 +160,16 @@ class Job(Generic[T]):
             )
         if fair and ordered:
             raise ValueError(f"job {name!r} has ordered=True, so its keys take turns already; remove fair=True")
+        if closing and unique_key:
+            raise ValueError(
+                f"job {name!r} has closing=True, so each message's unique key is the name of its set; remove "
+                "unique_key=True"
+            )
+        if closing and ordered:
+            raise ValueError(
+                f"job {name!r} can have closing or ordered, but not both, because a message that waits for its set "
+                "would hold up the later ones of its key"
+            )
 
         self.name = name
         self.model = model
@@ -191,3 +214,11 @@ class Job(Generic[T]):
 
         table, _ = place_of(self)
         return table.to_sqlalchemy(metadata)
+
+
+def set_roles(job: Job[Any]) -> SetRoles:
+    """Internal. Return what a job's messages can be in job sets, according to its options or its own table."""
+    table = job.options.get("table") or getattr(job.source, "table", None)
+    member = "member" in job.options or getattr(table, "member_of", None) is not None
+    closing = "closing" in job.options or getattr(table, "closing", False) is True
+    return SetRoles(member, closing)

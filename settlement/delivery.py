@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Generic, Protocol, TypeVar, cast, runtime_checkable
@@ -29,6 +30,7 @@ T = TypeVar("T")
 NO_HEADERS: Mapping[str, bytes] = MappingProxyType({})
 MAX_UNIQUE_KEY = 255
 """The most characters of a unique key. With a group's name, it fits in every database's index."""
+_UNSTORABLE = re.compile(r"[\0\ud800-\udfff]")
 
 
 @attrs.frozen(eq=False, kw_only=True, weakref_slot=False)
@@ -47,6 +49,8 @@ class Delivery(Generic[T]):
         source: The name of the queue, table or subscription that the message came from.
         id: An identifier for logs: the delivery tag, row key or message id.
         key: The ordering or partition key, if any.
+        member_of: The name of the job set that the message is a member of, if any.
+        after: The name of the job set that the message closes, if any.
     """
 
     body: bytes
@@ -59,6 +63,8 @@ class Delivery(Generic[T]):
     key: str | None
     _handle: Any = attrs.field(default=None, repr=False)
     """Private state of the transport. Decoding preserves it."""
+    member_of: str | None = None
+    after: str | None = None
 
 
 _Draft: Any = attrs.make_class(
@@ -85,13 +91,17 @@ def new_delivery(  # noqa: PLR0917 -- keywords would cost more than setting the 
     id: str,  # noqa: A002 -- the field's name
     key: str | None,
     handle: Any = None,
+    member_of: str | None = None,
+    after: str | None = None,
 ) -> Delivery[T]:
     """Create a `Delivery` about three times faster than its constructor does.
 
-    Transports call this for every message. The arguments are the attributes of `Delivery`, followed by the transport's
-    private `handle`.
+    Transports call this for every message. The arguments are the attributes of `Delivery`, and the transport's private
+    `handle`.
     """
-    delivery: Delivery[T] = _Draft(body, message, headers, attempt, redelivery_count, source, id, key, handle)
+    delivery: Delivery[T] = _Draft(
+        body, message, headers, attempt, redelivery_count, source, id, key, handle, member_of, after
+    )
     try:
         delivery.__class__ = Delivery
     except TypeError:  # Python refuses unless both classes have the same slots, which attrs does not promise
@@ -119,6 +129,8 @@ def decoded(delivery: Delivery[Any], message: T) -> Delivery[T]:
         delivery.id,
         delivery.key,
         delivery._handle,  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        delivery.member_of,
+        delivery.after,
     )
 
 
@@ -155,6 +167,7 @@ class OutgoingMessage:
             the publisher's setting applies.
         priority: For queue tables and the memory transport: lower values are delivered first. None means the column's
             default, which is normally 0. Other transports refuse a message that has one.
+        member_of: The job set that the message is a member of. It needs a table or an in-memory queue that has members.
     """
 
     body: bytes
@@ -164,6 +177,7 @@ class OutgoingMessage:
     original: Any = None
     durable: bool = attrs.field(default=False, kw_only=True)
     priority: int | None = attrs.field(default=None, kw_only=True)
+    member_of: str | None = attrs.field(default=None, kw_only=True)
 
     @classmethod
     def of(cls, delivery: Delivery[Any], *, deliver_after: Duration | None = None) -> OutgoingMessage:
@@ -188,28 +202,43 @@ def check_unique_key(unique_key: object) -> None:
     Raises:
         ValueError: If it is not text of 1 to 255 characters that every database can store.
     """
-    if not isinstance(unique_key, str):
-        raise ValueError(f"unique_key must be a str, not {type(unique_key).__name__}; nothing was written")
-    if not 0 < len(unique_key) <= MAX_UNIQUE_KEY:
+    _check_exact_text("unique_key", unique_key)
+
+
+def check_set_name(what: str, name: object) -> None:
+    """Raise `ValueError`, which begins with `what`, unless this can be a job set's name, and so a unique key."""
+    _check_exact_text(what, name)
+
+
+def _check_exact_text(what: str, text: object) -> None:
+    if not isinstance(text, str):
+        raise ValueError(f"{what} must be a str, not {type(text).__name__}; nothing was written")
+    if not 0 < len(text) <= MAX_UNIQUE_KEY:
         raise ValueError(
-            f"unique_key must have 1 to {MAX_UNIQUE_KEY} characters, not {len(unique_key)}; nothing was written; use a "
-            "hash of a longer one"
+            f"{what} must have 1 to {MAX_UNIQUE_KEY} characters, not {len(text)}; nothing was written; use a hash of a "
+            "longer one"
         )
-    if any(character == "\0" or "\ud800" <= character <= "\udfff" for character in unique_key):
-        raise ValueError("unique_key must not contain a NUL character or a surrogate; nothing was written")
+    if _UNSTORABLE.search(text):
+        raise ValueError(f"{what} must not contain a NUL character or a surrogate; nothing was written")
 
 
-def check_message(message: OutgoingMessage, *, priorities: bool = False) -> None:
+def check_message(message: OutgoingMessage, *, priorities: bool = False, sets: bool = False) -> None:
     """Validate a message. Transports call this before sending.
 
     Args:
         message: The message to validate.
         priorities: Whether the transport supports `priority`.
+        sets: Whether it supports `member_of`.
 
     Raises:
         ValueError: If the body, the key or a header has the wrong type, the delay is negative or not finite, or the
-            priority is invalid or not supported.
+            priority or the set is invalid or not supported.
     """
+    if message.member_of is not None:
+        if not sets:
+            raise ValueError("this destination has no job sets; remove member_of, or publish to a queue table")
+        check_set_name("member_of", message.member_of)
+
     priority = message.priority
     if priority is not None:
         if not priorities:

@@ -161,6 +161,12 @@ The runtime recognizes this very object, and postpones the message as a breaker 
 transport.
 """
 
+PARKED = RetryAfter(100 * 365 * 86400.0, counted=False)
+"""The outcome of a closing job whose set still has a member, so that its handler has not been called.
+
+The runtime recognizes this very object, and postpones the message as for `WAITED`. See `settlement.sets`.
+"""
+
 UNDONE = RetryAfter(1.0, counted=False)
 """The outcome that replaces an `Ack` whose batch's transaction does not commit, because of another delivery.
 
@@ -253,3 +259,8 @@ def describe_invalid(value: object, classes: Iterable[type]) -> str:
             arguments = "delay" if cls is RetryAfter else ""
             return f"the class {cls.__name__}; add the parentheses: {cls.__name__}({arguments})"
     return repr(value)
+
+
+def is_postponement(result: object) -> bool:
+    """Return whether a result comes from one of the library's wrappers, which has put a message off unhandled."""
+    return result is WAITED or result is PARKED

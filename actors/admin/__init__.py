@@ -2,10 +2,24 @@
 
 from actors.admin.checks import Finding, check
 from actors.admin.dead_letters import DeadLetters
+from actors.admin.job_sets import JobSet
 from actors.admin.jobs import Jobs
 from actors.admin.passes import Report
 from actors.admin.queues import depth
 from actors.admin.selection import DeadMessage, Filter
+from links.set_store import SetProgress
 from links.waiting import WaitingJob
 
-__all__ = ["DeadLetters", "DeadMessage", "Filter", "Finding", "Jobs", "Report", "WaitingJob", "check", "depth"]
+__all__ = [
+    "DeadLetters",
+    "DeadMessage",
+    "Filter",
+    "Finding",
+    "JobSet",
+    "Jobs",
+    "Report",
+    "SetProgress",
+    "WaitingJob",
+    "check",
+    "depth",
+]

@@ -34,6 +34,7 @@ from actors.app.harness import AppParts, Harness
 from actors.app.in_memory import AppTest
 from actors.app.inventory import Inventory, unhandled_jobs
 from actors.app.job_log import with_job_log
+from actors.app.job_sets import check_one_store, store_of
 from actors.app.limiting import check_together, limits_of
 from actors.app.placement import Placement, PlacementForTest, PlacementInHarness
 from actors.app.service import Service
@@ -47,16 +48,17 @@ from actors.supervision.pause_follower import PauseTable
 from actors.supervision.stored_delay_relay import relay_subscriptions
 from links.abc import Broker, Publisher
 from links.errors import NotConnected
-from links.job import Job
+from links.job import Job, set_roles
 from links.limit_store import LimitTables
 from links.runtime import call_under_trio, current_loop, resources_of, store_behind
 from settlement.callables import sync_call_problem
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage
 from settlement.failures import FailureRecord
 from settlement.outcomes import Duration
+from settlement.sets import check_publish
 
 if TYPE_CHECKING:
-    from actors.admin import DeadLetters, Jobs
+    from actors.admin import DeadLetters, Jobs, JobSet
     from actors.crash.run import CrashPoint
 
 S = TypeVar("S")
@@ -362,6 +364,24 @@ class App(Generic[S]):
 
         return Jobs(self._for_tools(job))
 
+    def job_set(self, name: str) -> JobSet:
+        """Return an object that shows the progress of a job set, and cancels it. This does no I/O.
+
+        Its methods work wherever those of `dead_letters` do.
+
+        Args:
+            name: The name that was passed as `member_of=` and `after=`.
+
+        Returns:
+            The set.
+
+        Raises:
+            ValueError: The name is invalid, or the app's broker has no sets.
+        """
+        from actors.admin import JobSet  # noqa: PLC0415 -- importing the tools takes time
+
+        return JobSet(store_of(self._jobs.values(), self._placement()), name)
+
     def _for_tools(self, job: Job[Any]) -> AnySubscription:
         """Describe a job's queue and dead letters, whether or not it has a handler in this app."""
         _check_is_job(job)
@@ -393,6 +413,8 @@ class App(Generic[S]):
         _check_is_job(job)
         if self._jobs.get(job.name, job) is not job:
             raise ValueError(f"two jobs are named {job.name!r}: declare it once, or give one a different name")
+        if any(set_roles(job)):
+            check_one_store([*self._jobs.values(), job], Placement(self.broker))
 
     def _check_closed(self) -> None:
         if self._open is not None:
@@ -409,6 +431,8 @@ class App(Generic[S]):
         due: datetime | None = None,
         priority: int | None = None,
         unique_key: str | None = None,
+        member_of: str | None = None,
+        after: str | None = None,
     ) -> Coroutine[Any, Any, bool]:
         """Publish a job and wait for the broker to confirm it. Await the result, while the app is open.
 
@@ -425,6 +449,9 @@ class App(Generic[S]):
             due: The earliest delivery time, as a timezone-aware `datetime`.
             priority: Lower values are handled first. Needs `Job(…, priority=True)`.
             unique_key: Skip the message if one with this key is in the queue. Needs `Job(…, unique_key=True)`.
+            member_of: The name of the job set that the message joins. Needs `Job(…, member=True)`.
+            after: The name of the job set that the message closes. It is handled once that set has no member, so
+                publish it after the members. Needs `Job(…, closing=True)`.
 
         Returns:
             True, or False if the message was skipped because of its `unique_key`.
@@ -433,19 +460,29 @@ class App(Generic[S]):
             TypeError: The message has the wrong type, or would not arrive unchanged. Nothing was published.
             ValueError: An option is invalid, or the job or its transport lacks it. Nothing was published.
             NotConnected: The app is not open. Nothing was published.
-            PublishNotAccepted: The broker refused the message.
+            PublishNotAccepted: The broker refused the message, or its set has a closing job already.
             LinkBroken: The connection was lost, and the message may or may not have been published.
 
         Cancellation:
             The message may or may not have been published.
         """
         given = {"delay": delay, "due": due, "priority": priority, "unique_key": unique_key}
-        options = {name: value for name, value in given.items() if value is not None}
+        options: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+        _check_is_job(job)
+        is_delayed = delay is not None or due is not None
+        check_publish(
+            job.name, set_roles(job), member_of=member_of, after=after, is_delayed=is_delayed, unique_key=unique_key
+        )
         service, publisher = self._publisher(job, [*options])
         body = job.encode(message)
+        if member_of is not None:
+            options["member_of"] = member_of
 
         async def send() -> bool:
             with self._sending(publisher, headers) as sent:
+                if after is not None:
+                    await publisher.publish_closing(after, OutgoingMessage(body, sent, key, **options))
+                    return True
                 if options.pop("unique_key", None) is not None:
                     return cast("bool", await publisher.publish_unique(unique_key, body, sent, key=key, **options))
                 message_id = await publisher.publish(body, sent, key=key, **options)
@@ -461,6 +498,7 @@ class App(Generic[S]):
         *,
         headers: Mapping[str, bytes] = NO_HEADERS,
         key: Callable[[T], str | None] | None = None,
+        member_of: str | None = None,
     ) -> Coroutine[Any, Any, None]:
         """Publish several messages of a job without a round trip for each. Await the result, as for `publish`.
 
@@ -475,8 +513,10 @@ class App(Generic[S]):
             messages: Instances of the job's model.
             headers: The headers of every message.
             key: A function that returns a message's ordering or partition key.
+            member_of: The name of the job set that the messages join. Needs `Job(…, member=True)`.
 
         Raises:
+            ValueError: `member_of` is invalid, or the job is no member. Nothing was published.
             TypeError: A message has the wrong type, or would not arrive unchanged. Nothing was published.
             LinkError: As for `publish`. Its `confirmed` has the indexes of the messages that the broker confirmed.
 
@@ -484,6 +524,7 @@ class App(Generic[S]):
             Any of the messages may have been published, but none without the earlier ones of its key.
         """
         service, publisher = self._publisher(job, [])
+        check_publish(job.name, set_roles(job), member_of=member_of, after=None, is_delayed=False, unique_key=None)
         if isinstance(messages, str | bytes | Mapping) or not (key is None or callable(key)):
             raise TypeError(
                 f"job {job.name!r}: publish_many() takes a list of messages, and as key= a function of a message; "
@@ -494,7 +535,9 @@ class App(Generic[S]):
         async def send() -> None:
             with self._sending(publisher, headers) as sent:
                 self._describe_sending(count=len(encoded))
-                await publisher.publish_many([OutgoingMessage(body, sent, its_key) for body, its_key in encoded])
+                await publisher.publish_many(
+                    [OutgoingMessage(body, sent, its_key, member_of=member_of) for body, its_key in encoded]
+                )
 
         return _publication("publish_many", job, partial(service.call, send))
 

@@ -17,7 +17,7 @@ from actors.app.signatures import HandlerOptions
 from actors.schedule import Schedule
 from actors.subscription import NO_LIMITS, AnySubscription, BatchSubscription, Limiting, OfJob, Subscription
 from links.abc import Broker, SchedulingPublisher
-from links.job import Job
+from links.job import Job, set_roles
 from links.limit_store import LimitStore
 from links.runtime import DEFAULT_LIMITS, check_within, resources_of, with_key_limit, with_resources
 from settlement.backoff import Backoff
@@ -37,6 +37,8 @@ _DECIDED_BY_THE_JOB: Final = {
     "name": "its subscription has the job's name. To use a queue with another name, pass table= or source= to Job",
     "source": "pass source= to Job instead",
     "fair": "pass fair=True to Job instead",
+    "member": "pass member=True to Job instead",
+    "closing": "pass closing=True to Job instead",
 }
 """The arguments of a `Subscription` or `Job` that `App.handle` does not take, each with what to do instead."""
 
@@ -210,6 +212,10 @@ class DeclaredSchedule:
         job = self.job
         message = self.message
         publisher = placement.queue(self.job).publisher
+        if set_roles(job).closing:
+            raise ValueError(
+                f"job {job.name!r} closes sets, so it cannot have a schedule; schedule one that opens a set"
+            )
         needed = ["unique_key"]
         if "priority" in self.options:
             needed.append("priority")

@@ -17,6 +17,7 @@ from actors.running_subscription import RunningSubscription
 from actors.runtime import Runtime, running_subscriptions
 from actors.subscription import BatchSubscription, in_flight_limit
 from links.runtime import TestedQueues
+from links.set_store import in_sets
 from settlement.ledger import Ledger
 
 _CHECK_INTERVAL: Final = 0.01
@@ -38,6 +39,7 @@ class Finisher:
         self._queues = queues
         self._jobs = running_subscriptions(runtime)
         self._sources = [job.source for job in self._jobs]
+        self._set_stores = {part.store for part in map(in_sets, self._sources) if part is not None}
         self._skipped = 0.0
         """The seconds by which virtual time is ahead of trio's clock."""
         self._batches_due: dict[RunningSubscription, float] = {}
@@ -70,10 +72,11 @@ class Finisher:
             return True
 
         before = self._ledgers()
+        woken = [await store.wake(None) for store in self._set_stores]
         # Delays are read first, because a message that becomes due meanwhile is then found as work.
         delay = await self._queues.next_delay(self._sources)
         with_work = [job for job in self._jobs if await self._has_work(job)]
-        if with_work or self._ledgers() != before or not self._is_quiet():
+        if any(woken) or with_work or self._ledgers() != before or not self._is_quiet():
             await self._wait_briefly(lambda: self._ledgers() != before)
             return True
 

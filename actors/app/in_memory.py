@@ -148,6 +148,8 @@ class BlockingAppTest:
         due: datetime | None = None,
         priority: int | None = None,
         unique_key: str | None = None,
+        member_of: str | None = None,
+        after: str | None = None,
     ) -> bool:
         """Publish a job and wait for the broker to confirm it, as `App.publish` does."""
         publish = partial(
@@ -160,6 +162,8 @@ class BlockingAppTest:
             due=due,
             priority=priority,
             unique_key=unique_key,
+            member_of=member_of,
+            after=after,
         )
         return bool(self._call(publish))
 
@@ -170,11 +174,12 @@ class BlockingAppTest:
         *,
         headers: Mapping[str, bytes] = NO_HEADERS,
         key: Callable[[T], str | None] | None = None,
+        member_of: str | None = None,
     ) -> None:
         """Publish several messages of a job, as `App.publish_many` does."""
         if isinstance(messages, Iterable) and not isinstance(messages, str | bytes | Mapping):
             messages = [*messages]  # A lazy query must run in the test's thread.
-        self._call(partial(self._publish_many, job, messages, headers=headers, key=key))
+        self._call(partial(self._publish_many, job, messages, headers=headers, key=key, member_of=member_of))
 
 
 async def has_waited(test: AppTest) -> bool:

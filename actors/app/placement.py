@@ -10,7 +10,7 @@ import attrs
 
 from actors.supervision.pause_follower import PauseTable
 from links.abc import Broker, JobQueue, Source
-from links.job import Job
+from links.job import Job, set_roles
 from links.limit_store import LimitStore, LocalLimitStore
 from links.runtime import DEFAULT_LIMITS, OPEN_BROKER, Replacement, adopt, limit_store_of, queues_for_test
 
@@ -174,8 +174,8 @@ class PlacementInHarness(PlacementForTest):
 
     def _choose_queue(self, job: Job[Any], lease: float | None) -> JobQueue:
         if self.in_memory:
-            options = {"fair": True} if job.options.get("fair") else {}
-            return self.broker.job_queue(job.name, None, **options)
+            flags = {"fair": "fair" in job.options, **set_roles(job)._asdict()}
+            return self.broker.job_queue(job.name, None, **{name: True for name, is_set in flags.items() if is_set})
         if job.name not in self._known:
             self._replacement.refuse(
                 f"the app does not know job {job.name!r}, so this test has neither created nor checked its table, and "

@@ -86,7 +86,8 @@ class LedgerRecorder:
         """When the recent causes of each failing operation were logged, oldest first."""
         self._dispatch = dispatch
         self.observed = bool(dispatch.observers)
-        """Whether there are observers, which need the deliveries of each ledger entry and not only their number."""
+        """Whether anyone needs the deliveries of each ledger entry, and not only their number."""
+        self._on_ended: Callable[[FinalStatus, Sequence[Received[Any]]], None] | None = None
         self._warned: set[Notice] = set()
         """The notices that are logged as a warning only once."""
         self._warned_of_hold = False
@@ -98,6 +99,11 @@ class LedgerRecorder:
         name, when, now = self._latest_error
         return name, now() - when
 
+    def tell_of_endings(self, function: Callable[[FinalStatus, Sequence[Received[Any]]], None]) -> None:
+        """Call a function of the library with all deliveries that get a final status from now on."""
+        self._on_ended = function
+        self.observed = True
+
     def received(self, received: Sequence[Received[Any]]) -> None:
         """Record deliveries as received."""
         self._enter(Took(len(received)), received)
@@ -107,6 +113,8 @@ class LedgerRecorder:
         count = count or len(received)
         if count:
             self._enter(Ended(status, count), received)
+            if self._on_ended is not None:
+                self._on_ended(status, received)
 
     def copy_pending(self) -> None:
         """Record that a retry copy must be published."""

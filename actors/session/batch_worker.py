@@ -12,7 +12,7 @@ from actors.subscription import BatchSubscription, OfJob
 from links.abc import Received, Settlement, log, log_fields
 from links.errors import RolledBack
 from settlement.delivery import Delivery
-from settlement.outcomes import SKIPPED, UNDONE, WAITED, Ack, Retry, is_ack, is_outcome, per_delivery
+from settlement.outcomes import SKIPPED, UNDONE, Ack, Retry, is_ack, is_outcome, is_postponement, per_delivery
 
 __all__ = ["BatchWorker"]
 
@@ -165,7 +165,7 @@ class BatchWorker(Worker):
         invalid: dict[Received[Any], object] = {}
         for received, each in zip(held, results, strict=True):
             if each is None or is_outcome(each):
-                outcomes[received] = Handled(received, each or ACK, postponed=each is WAITED)
+                outcomes[received] = Handled(received, each or ACK, postponed=is_postponement(each))
             else:
                 invalid[received] = each
         if invalid:

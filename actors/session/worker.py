@@ -38,6 +38,7 @@ from actors.reporting.calls import CALL_REPORT, CallReport, keep_context
 from actors.reporting.json_log import named_in_log
 from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.session.backlog import Backlog
+from actors.session.closing import when_set_has_ended
 from actors.session.handler_threads import HandlerThreads
 from actors.session.in_flight import InFlight
 from actors.session.lease_keeper import LeaseKeeper, margin
@@ -58,7 +59,7 @@ from settlement.circuit import Charge
 from settlement.delivery import Delivery
 from settlement.groups import raise_bare
 from settlement.ledger import FinalStatus
-from settlement.outcomes import SKIPPED, WAITED, Ack, Drop, Retry, RetryAfter, is_outcome
+from settlement.outcomes import SKIPPED, Ack, Drop, Retry, RetryAfter, is_outcome, is_postponement
 from settlement.plans import Plan, Wait
 
 __all__ = ["SingleWorker", "Worker", "WorkerContext"]
@@ -460,9 +461,9 @@ class Worker:
             raise error
 
     def _wrapped(self, handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
-        """Wrap the handler in the time limit, in the reports to the breaker, and in the slots of the job's limits."""
+        """Wrap the handler in the time limit, the breaker's reports, the check of a job set, and limits' slots."""
         limited = self._with_time_limit(named_in_log(self._subscription.name, handler))
-        return self._with_slots(self._with_breaker(limited))
+        return self._with_slots(when_set_has_ended(self._with_breaker(limited), self._source, self._recorder))
 
     def _with_slots(self, handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
         """Make each call occupy a slot of the job's limits. A call in a thread is waited for, even if cancelled."""
@@ -699,7 +700,7 @@ class SingleWorker(Worker):
         if failure is not None:
             (handled,) = self._outcomes.failed([received], failure, self._charges)
         elif result is None or is_outcome(result):
-            handled = Handled(received, result or ACK, None, plan, postponed=result is WAITED)
+            handled = Handled(received, result or ACK, None, plan, postponed=is_postponement(result))
         else:
             (handled,) = self._outcomes.invalid_result([received], result)
         await self._apply_outcomes([handled])

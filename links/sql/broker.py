@@ -16,6 +16,7 @@ from links.errors import LinkRefused
 from links.job import Job
 from links.limit_store import LimitStore
 from links.runtime import DEFAULT_LIMITS, check_not_replaced, keep_open, on_either_loop, redirected
+from links.set_store import SetStore
 from links.sql.admin.create import create_tables
 from links.sql.admin.creations import already_created, creations, own_table_creation
 from links.sql.admin.purge import InboxPurge, Purge
@@ -35,6 +36,7 @@ from links.sql.pauses import Pauses
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue, options_of, with_lease
 from links.sql.schemas.job_or_table import table_and_group
+from links.sql.sets.store import set_store
 from links.sql.table import OutboxTable, Table
 from links.sql.transaction import SqlConnection, check_isolation, own_transaction
 from links.sql.urls import Url, checked_url_text, dialect_for
@@ -554,7 +556,9 @@ class SqlBroker(Broker):
 
     # --- for the runtime; the API reference lists members in the order of this file
 
-    job_options = frozenset({"table", "unique_key", "priority", "ordered", "fair", "delay", "due", "lease"})
+    job_options = frozenset(
+        {"table", "unique_key", "priority", "ordered", "fair", "member", "closing", "delay", "due", "lease"}
+    )
     """For the runtime: the options that a job on this broker can use."""
 
     @property
@@ -655,6 +659,10 @@ class SqlBroker(Broker):
 
     def _limit_store(self, name: str) -> LimitStore:
         return SqlLimitStore(self, name, lambda: _reached_by(self).database)
+
+    def _set_store(self) -> SetStore:
+        self._database.read_settings()
+        return set_store(self._database, "any")
 
     def _adopt(self, queue: object) -> Any:
         if isinstance(queue, Pauses):

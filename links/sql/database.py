@@ -13,6 +13,7 @@ import trio
 from links.abc import Broker, ConnectionState, log
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed
 from links.runtime import CHECKING, PROBLEMS, Problems, connection_of
+from links.set_store import SetStore
 from links.sql.connections.shared import Connections
 from links.sql.connections.submissions import Call, Submission
 from links.sql.connections.transaction_pool import TransactionPool, self_deadlock
@@ -83,6 +84,8 @@ class Database:
         """For each destination of dead letters, the queues whose subscriptions name it, and their names."""
         self.moved_to: set[Identity] = set()
         """The tables to which a subscription moves dead letters."""
+        self.set_stores: dict[str, SetStore] = {}
+        """The job sets of each schema, by the name of the table that lists their tables."""
 
     def _use(self, dialect: Dialect) -> None:
         self.dialect = dialect

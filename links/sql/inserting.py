@@ -27,7 +27,8 @@ from links.sql.writing.inserter import ApplicationRow, Inserter, Notify, Style, 
 from links.sql.writing.recorder import PendingRecord, Recorder, not_recorded
 from links.sql.writing.unique_keys import KeyAction, check_table_for
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, check_unique_key
-from settlement.outcomes import Duration, due_time
+from settlement.outcomes import PARKED, Duration, due_time
+from settlement.sets import SetRoles, check_publish
 
 T = TypeVar("T")
 Message: TypeAlias = bytes | str | Mapping[str, Any]
@@ -47,12 +48,17 @@ def application_row(
     priority: int | None = None,
     unique_key: str | None = None,
     action: KeyAction | None = None,
+    member_of: str | None = None,
+    after: str | None = None,
 ) -> ApplicationRow:
     """Build the row that a call inserts, replaces or cancels on the application's connection.
 
     Raises `ValueError` for invalid arguments, and `PublishNotAccepted` if a column is missing.
     """
     table.check_group(group)
+    if after is not None:
+        unique_key = after
+        when = PARKED.delay
     if action is None and unique_key is not None:
         action = KeyAction.KEEP
     if action is not None:
@@ -71,6 +77,7 @@ def application_row(
         "partition_key": key,
         "priority": None if priority is None else int(priority),
         "unique_key": unique_key,
+        "member_of": member_of,
         "retry_after": when,
         "id": row_id,
     }
@@ -87,7 +94,7 @@ def application_row(
         raise ValueError(f"once=True needs an id to detect a duplicate row in {table.name!r}; pass id=…")
     if once:
         review_insert(table, columns[table.id], columns.get(table.partition_key or ""))
-    row = ApplicationRow(table, columns, when, once, keyed=action)
+    row = ApplicationRow(table, columns, when, once, keyed=action, closes=after)
     return row if action is KeyAction.CANCEL else row.completed()
 
 
@@ -178,7 +185,16 @@ class _Options(_JobOptions, total=False):
     group: str | None
 
 
-class _JobInsertOptions(_JobOptions, total=False):
+class _JobManyOptions(_JobOptions, total=False):
+    member_of: str | None
+
+
+class _ManyOptions(_JobManyOptions, total=False):
+    group: str | None
+
+
+class _JobInsertOptions(_JobManyOptions, total=False):
+    after: str | None
     id: Any
     once: bool
     unique_key: str | None
@@ -214,6 +230,14 @@ class _Destination(NamedTuple):
         encoded = self.job.encode(message)
         return encoded if self.table.payload else load_row(encoded, lambda _column: True)
 
+    def check_sets(
+        self, member_of: object = None, after: object = None, when: object = None, unique_key: object = None
+    ) -> None:
+        """Raise `ValueError` if a call's options do not fit the part that the table takes in job sets."""
+        name = self.table.name if self.job is None else self.job.name
+        roles = SetRoles(self.table.member_of is not None, self.table.closing)
+        check_publish(name, roles, member_of=member_of, after=after, is_delayed=when is not None, unique_key=unique_key)
+
     def notifies(self, notify: bool | None) -> Notify:
         """Decide from a call's `notify` argument whether its commit wakes consumers. By default, only a job's may."""
         if notify is None and self.job is not None:
@@ -228,7 +252,8 @@ def _destination(to: Table[Any] | Job[Any], group: str | None, **used: bool) -> 
         table.check_group(group)
         return _Destination(table, group)
     check_not_in_memory(to)
-    if to.source is None and "table" not in to.options:  # otherwise, it is the table that lacks a column
+    # For a table of the job's own, it is the table that lacks a column. `check_sets` has a closing job's errors.
+    if to.source is None and "table" not in to.options and not (table.closing and used.get("unique_key")):
         for option, is_used in used.items():
             if is_used and option not in to.options:
                 raise ValueError(
@@ -339,6 +364,8 @@ def insert(
     once: bool = False,
     priority: int | None = None,
     unique_key: str | None = None,
+    member_of: str | None = None,
+    after: str | None = None,
     return_id: bool = False,
     notify: bool | None = None,
 ) -> Any:
@@ -376,6 +403,9 @@ def insert(
         once: Whether to skip the insert if a row with this id exists.
         priority: Lower values are claimed first. Needs a `priority` column.
         unique_key: Skip the insert if a row has this key. See `SqlPublisher.publish_unique`.
+        member_of: The name of the job set that the message joins. Needs `Job(…, member=True)`.
+        after: The name of the job set that the message closes. Needs `Job(…, closing=True)`. Insert it after the set's
+            members, or in the same transaction.
         return_id: Whether to return the new row's id as text, as in `Delivery.id`, or None if it was skipped.
         notify: On PostgreSQL, whether the commit wakes the consumers, which otherwise find the row at their next poll.
             Transactions that notify commit one at a time, and cannot be prepared. Other databases ignore this.
@@ -394,24 +424,28 @@ def insert(
         ValueError: The arguments are invalid or conflict, the job lacks an option that they need, or a session has
             several databases and binds the table to none. Nothing was written.
         PublishNotAccepted: The table has no column for a given value, the message is too large for the database, a
-            trigger suppressed the insert, or `sql_mode` is unsuitable. Nothing was written.
+            trigger suppressed the insert, `sql_mode` is unsuitable, or the set has a closing job. Nothing was written.
         Exception: The driver's or framework's error, if the statement fails. The transaction is left as it is.
 
     Cancellation:
         With an async connection, the same as for any other statement on it.
     """
     to = _destination(table, group, unique_key=unique_key is not None, priority=priority is not None)
+    when = due_time(delay, due)
+    to.check_sets(member_of, after, when, unique_key)
     row = application_row(
         to.table,
         to.body(body),
         headers,
         key=key,
         group=to.group,
-        when=due_time(delay, due),
+        when=when,
         row_id=id,
         once=once,
         priority=priority,
         unique_key=unique_key,
+        member_of=member_of,
+        after=after,
     )
     row = row._replace(returning=name_of if return_id else None, notify=to.notifies(notify))
     return _named(insert_row(connection, row), "insert")
@@ -423,7 +457,7 @@ def insert_many(
     table: Job[T],
     messages: Iterable[T],
     headers: Mapping[str, bytes] = ...,
-    **options: Unpack[_JobOptions],
+    **options: Unpack[_JobManyOptions],
 ) -> Coroutine[Any, Any, None]: ...
 @overload
 def insert_many(
@@ -431,7 +465,7 @@ def insert_many(
     table: Job[T],
     messages: Iterable[T],
     headers: Mapping[str, bytes] = ...,
-    **options: Unpack[_JobOptions],
+    **options: Unpack[_JobManyOptions],
 ) -> None: ...
 @overload
 def insert_many(
@@ -439,7 +473,7 @@ def insert_many(
     table: Table[Any],
     messages: Iterable[Message],
     headers: Mapping[str, bytes] = ...,
-    **options: Unpack[_Options],
+    **options: Unpack[_ManyOptions],
 ) -> Coroutine[Any, Any, None]: ...
 @overload
 def insert_many(
@@ -447,7 +481,7 @@ def insert_many(
     table: Table[Any],
     messages: Iterable[Message],
     headers: Mapping[str, bytes] = ...,
-    **options: Unpack[_Options],
+    **options: Unpack[_ManyOptions],
 ) -> None: ...
 def insert_many(
     connection: Any,
@@ -460,6 +494,7 @@ def insert_many(
     delay: Duration | None = None,
     due: datetime | None = None,
     priority: int | None = None,
+    member_of: str | None = None,
     notify: bool | None = None,
 ) -> Any:
     """Insert many messages in one statement, using your connection, in its current transaction.
@@ -480,6 +515,7 @@ def insert_many(
         delay: How long to postpone delivery by the database's clock, as non-negative seconds or a `timedelta`.
         due: The earliest delivery time, as a timezone-aware `datetime`. Cannot be combined with `delay`.
         priority: Lower values are claimed first. Needs a `priority` column.
+        member_of: The name of the job set that the messages join. Needs `Job(…, member=True)`.
         notify: As for `insert`.
 
     Returns:
@@ -495,6 +531,7 @@ def insert_many(
     """
     to = _destination(table, group, priority=priority is not None)
     when = due_time(delay, due)
+    to.check_sets(member_of)
     if isinstance(messages, bytes | bytearray | str | Mapping) or not isinstance(messages, Iterable):
         raise TypeError("messages must be a list or another iterable, so nothing was written; use insert(…) for one")
     rows: list[ApplicationRow] = []
@@ -505,7 +542,9 @@ def insert_many(
             if rows and alike:  # the first row has checked and encoded the other columns
                 row = rows[0]._replace(columns={**rows[0].columns, **_message(to.table, body)})
             else:
-                row = application_row(to.table, body, headers, key=key, group=to.group, when=when, priority=priority)
+                row = application_row(
+                    to.table, body, headers, key=key, group=to.group, when=when, priority=priority, member_of=member_of
+                )
             rows.append(row)
         except (TypeError, ValueError) as error:
             error.add_note(f"This was message {number} of insert_many(…), which has written nothing.")
@@ -610,6 +649,7 @@ def replace(
     """
     action = KeyAction.REPLACE_KEEPING_DUE if keep_due else KeyAction.REPLACE
     to = _destination(table, group, unique_key=True, priority=priority is not None)
+    to.check_sets()
     row = application_row(
         to.table,
         to.body(body),
@@ -661,6 +701,7 @@ def cancel(connection: Any, table: Table[Any] | Job[Any], unique_key: str, *, gr
         With an async connection, the same as for any other statement on it.
     """
     to = _destination(table, group, unique_key=True)
+    to.check_sets()
     action = KeyAction.CANCEL
     row = application_row(to.table, b"", NO_HEADERS, key=None, group=to.group, unique_key=unique_key, action=action)
     return _named(insert_row(connection, row), "cancel")
@@ -740,6 +781,7 @@ def insert_statement(
     inserter: Inserter = inserting_module(dialect).INSERTER
     check_style(style)
     to = _destination(table, group, unique_key=unique_key is not None, priority=priority is not None)
+    to.check_sets()
     row = application_row(
         to.table,
         to.body(body),

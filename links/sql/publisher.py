@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -18,16 +19,21 @@ from links.sql.connections.submissions import Submission
 from links.sql.consuming.handler_transactions import ClaimHandle, handle_of
 from links.sql.database import Database
 from links.sql.model.codec import name_of
+from links.sql.model.ddl import set_listing_of
+from links.sql.model.session import Session
+from links.sql.model.timing import TIMING
 from links.sql.schemas.prepared import EveryRowFails
 from links.sql.table import Table
 from links.sql.writing import keyed_writes, ticks
 from links.sql.writing.publish import Insert, NewMessage
+from links.sql.writing.set_listing import needs_set_listing
 from links.sql.writing.unique_keys import KeyAction, check_table_for
 from settlement.aliases import keyword_aliases
 from settlement.attempts import REPLAY_HEADER
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message, check_unique_key, publishable
 from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, WORKER_HEADER
-from settlement.outcomes import Ack, Duration, Outcome, due_time
+from settlement.outcomes import PARKED, Ack, Duration, Outcome, due_time
+from settlement.sets import second_closing_job
 from settlement.sql import ID_HEADER
 
 _ADDED_BY_REPLAYS = frozenset({*FAILURE_HEADERS, PLACE_HEADER, WORKER_HEADER, REPLAY_HEADER, ID_HEADER})
@@ -86,6 +92,7 @@ class SqlPublisher(SchedulingPublisher):
         due: datetime | None = None,
         priority: int | None = None,
         return_id: bool = False,
+        member_of: str | None = None,
     ) -> str | None:
         """Insert one message and wait for the commit.
 
@@ -101,6 +108,7 @@ class SqlPublisher(SchedulingPublisher):
                 a `retry_after` column.
             priority: Lower values are claimed first. Needs a `priority` column.
             return_id: Whether to return the id. On MySQL and MariaDB, the insert then shares no statement with others.
+            member_of: The name of the job set that the message joins. Needs a `member_of` column.
 
         Returns:
             With `return_id`, the new row's id as text, as in `Delivery.id`. Otherwise None.
@@ -116,10 +124,10 @@ class SqlPublisher(SchedulingPublisher):
         """
         when = due_time(delay, due)
         if isinstance(when, datetime) or return_id:
-            new = NewMessage(OutgoingMessage(body, headers, key, priority=priority), when)
+            new = NewMessage(OutgoingMessage(body, headers, key, priority=priority, member_of=member_of), when)
             insert = await self._insert([new], returning=return_id)
             return name_of(insert.id) if return_id else None
-        await self.send(OutgoingMessage(body, headers, key, when, priority=priority))
+        await self.send(OutgoingMessage(body, headers, key, when, priority=priority, member_of=member_of))
         return None
 
     @keyword_aliases(messages="letters")
@@ -214,6 +222,7 @@ class SqlPublisher(SchedulingPublisher):
         delay: Duration | None = None,
         due: datetime | None = None,
         priority: int | None = None,
+        member_of: str | None = None,
     ) -> bool:
         """Insert a message, unless a row has its unique key. Needs a `unique_key` column.
 
@@ -229,6 +238,7 @@ class SqlPublisher(SchedulingPublisher):
             delay: How long to postpone delivery. See `publish`.
             due: The earliest delivery time. See `publish`.
             priority: The message's priority. See `publish`.
+            member_of: The message's job set. See `publish`. A row that has the key already stays in its own set.
 
         Returns:
             True if the row was inserted, or False if the key was in use.
@@ -243,8 +253,8 @@ class SqlPublisher(SchedulingPublisher):
         Cancellation:
             A write that has already started may still commit.
         """
-        new = NewMessage(OutgoingMessage(body, headers, key, priority=priority), due_time(delay, due))
-        return await self._insert_keyed(new, unique_key, KeyAction.KEEP)
+        message = OutgoingMessage(body, headers, key, priority=priority, member_of=member_of)
+        return await self._insert_keyed(NewMessage(message, due_time(delay, due)), unique_key, KeyAction.KEEP)
 
     async def replace(
         self,
@@ -355,6 +365,52 @@ class SqlPublisher(SchedulingPublisher):
             NewMessage(message, due_time(None, due)), unique_key, KeyAction.KEEP, ahead=True
         )
 
+    async def publish_closing(self, after: str, message: OutgoingMessage) -> None:
+        """For the runtime: insert the closing job of the set `after`, which is parked until the set has ended.
+
+        Raises:
+            PublishNotAccepted: The set has a closing job, or see `publish_unique`. Nothing was written.
+
+        Cancellation:
+            An insert that has already started may still commit.
+        """
+        dialect = self.database.dialect
+
+        async def look(session: Session) -> None:
+            async def has_keys(other: Table[Any]) -> bool:
+                columns = await dialect.catalog.column_names(session, [other.name])
+                return other.unique_key in columns.get(other.name, ())
+
+            listing = dialect.inserter.set_listing(self.table, "pyformat", session.execute)
+            await listing.refuse_other_closing_job(after, has_keys)
+
+        await self.list_for_sets()
+        await self.database.call(look, f"cannot publish to {self.name!r}", table=set_listing_of(self.table.name))
+        if not await self._insert_keyed(NewMessage(message, PARKED.delay), after, KeyAction.KEEP):
+            raise PublishNotAccepted(second_closing_job(after, self.name))
+
+    async def list_for_sets(self) -> None:
+        """For the runtime: list the table among those of job sets, unless that was done lately.
+
+        Raises:
+            PublishNotAccepted: The list is missing, or this user may not add to it.
+
+        Cancellation:
+            The table may have been listed.
+        """
+        writer = self.database.writer(self.table)
+        if time.monotonic() < writer.listed_until:
+            return
+
+        async def add(session: Session) -> None:
+            await writer.inserter.set_listing(self.table, "pyformat", session.execute).add()
+
+        try:
+            await self.database.call(add, f"{self.name!r}: nothing was written", table=set_listing_of(self.table.name))
+        except OperationFailed as error:
+            raise PublishNotAccepted(f"{error}. {needs_set_listing(self.table)}") from error.__cause__
+        writer.listed_until = time.monotonic() + TIMING.known_table
+
     async def check_access(self) -> None:
         """For the runtime: check that the table exists and that this user may insert rows.
 
@@ -373,6 +429,8 @@ class SqlPublisher(SchedulingPublisher):
 
     async def _insert(self, messages: Sequence[NewMessage], *, returning: bool = False) -> Insert:
         self._check(messages)
+        if self.table.member_of is not None:
+            await self.list_for_sets()
         writer = self.database.writer(self.table)
         return await self._run(Insert(writer, self.group, messages, returning=returning))
 
@@ -380,6 +438,8 @@ class SqlPublisher(SchedulingPublisher):
         check_unique_key(unique_key)
         check_table_for(self.table, action)
         self._check([new])
+        if self.table.member_of is not None:
+            await self.list_for_sets()
         writer = self.database.writer(self.table)
         insert = keyed_writes.KeyedInsert(writer, self.group, new, unique_key, action, ahead=ahead)
         await self._run(insert)
@@ -388,7 +448,7 @@ class SqlPublisher(SchedulingPublisher):
     def _check(self, messages: Sequence[NewMessage]) -> None:
         for number, new in enumerate(messages, 1):
             try:
-                check_message(new.message, priorities=True)
+                check_message(new.message, priorities=True, sets=True)
             except ValueError as error:
                 which = f", message {number} of {len(messages)}" if len(messages) > 1 else ""
                 raise PublishNotAccepted(f"{self.name!r}{which}: {error}") from None

@@ -13,8 +13,9 @@ import attrs
 import trio
 
 from links.abc import Link, Lost, Publisher, SettlementMode, Source, in_background, log
-from links.errors import ConnectionBroken, LinkBroken, LinkRefused
+from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed, PublishNotAccepted
 from links.runtime import CHECKING, resources_of
+from links.set_store import InSets
 from links.sql.connections.shared import Connections
 from links.sql.connections.submissions import Submission
 from links.sql.connections.transaction_pool import TransactionPool
@@ -46,7 +47,8 @@ from links.sql.schemas.validate import (
     regrouping_problem,
     review_foreign_keys,
 )
-from links.sql.table import Table, check_table
+from links.sql.sets.store import set_store
+from links.sql.table import Table, check_table, takes_part_in_sets
 from links.sql.transaction import transaction
 from links.sql.writing.row_replay import publishable_row
 from settlement import sql
@@ -56,6 +58,7 @@ from settlement.limits import Limit
 from settlement.outcomes import Ack, Duration, as_seconds
 from settlement.plans import Plan, Publish, Step
 from settlement.policy import Ending, Policy, positive
+from settlement.sets import SetRoles
 
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -186,6 +189,8 @@ class SqlQueue(Source[R]):
             self._refuse_more("limit", limit)
         custom = check_custom(custom, strategy, table)
         _check_supported(database.dialect, custom)
+        if custom and takes_part_in_sets(table):
+            raise ValueError(f"table {table.name!r} takes part in job sets, which cannot have custom statements")
         self.custom_events = frozenset(custom)
         self._poll_interval = AUTOMATIC if poll_interval is AUTOMATIC else as_seconds(poll_interval)
         self._schedule: PollSchedule | None = None
@@ -279,6 +284,12 @@ class SqlQueue(Source[R]):
         limited._key_limit = KeyLimit(limit, keys_table(tables))  # noqa: SLF001 -- the same class
         return limited
 
+    def _in_sets(self) -> InSets | None:
+        if not takes_part_in_sets(self.table):
+            return None
+        roles = SetRoles(self.table.member_of is not None, self.table.closing)
+        return InSets(set_store(self._database, self.table.name), roles)
+
     def _first_warning(self, subject: str) -> bool:
         """Return True only the first time that any link of this queue is about to warn of a subject."""
         first = subject not in self._warned
@@ -338,6 +349,13 @@ class SqlQueue(Source[R]):
                     f"record_failure=True needs a writable headers column in table {table.name!r}; add one and name "
                     "it with Table(…, headers=…)"
                 )
+
+        usual = ".".join(self._database.dialect.catalog.ddl.dead_letter_name(self.table) or ())
+        if self.table.member_of is not None and to not in (None, usual):
+            raise ValueError(
+                f"the rows of {self.name!r} can be members of job sets, which count their failures in {usual!r}; "
+                "remove dead_letter"
+            )
 
         if isinstance(to, SqlPublisher):
             itself = self._is_fed_by(to) and self._database.dialect.location == to.database.dialect.location
@@ -485,6 +503,17 @@ class SqlQueue(Source[R]):
         for line in warnings:
             queue.warn("%s: %s", spec, line)
 
+    async def _join_sets(self, spec: QueueSpec, *, checking: bool) -> None:
+        """Check the tables of job sets, or raise `LinkRefused`. List this one, so that publishers need not."""
+        try:
+            await set_store(self._database, self.table.name).check(self.table)
+            if not checking:
+                await SqlPublisher(self._database, self.table, self.group).list_for_sets()
+        except (LinkRefused, PublishNotAccepted) as error:
+            raise LinkRefused(f"{spec}: {error}") from error.__cause__
+        except OperationFailed as error:
+            raise LinkBroken(f"{spec}: {error}") from error.__cause__
+
     @asynccontextmanager
     async def attach(
         self,
@@ -527,12 +556,14 @@ class SqlQueue(Source[R]):
         spec = QueueSpec(
             self.table, self.group, facts.claim, subscription, dead_letter, facts.custom, key_limit=self._key_limit
         )
+        checking = CHECKING.get() is not None
         await self._refuse_loop(spec, policy)
+        if takes_part_in_sets(self.table):
+            await self._join_sets(spec, checking=checking)
         await self.broker.until_up()  # last, because the connections may be replaced during any wait
 
         connections = database.connections
         store = dialect.store(spec)
-        checking = CHECKING.get() is not None
         schedule = PollSchedule(self._poll_interval, None if checking else self._schedule, handover=self._stores)
         if not checking:
             self._schedule = schedule

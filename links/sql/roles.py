@@ -57,6 +57,7 @@ ROLES: Final[Mapping[str, Role]] = {
     ),
     "partition_key": Role("message key"),
     "unique_key": Role("at most one row of a queue has each value"),
+    "member_of": Role("the job set that the message is a member of", declared_as="unique_key"),
     "headers": Role("message headers, as a JSON object"),
     "payload": Role("the message body"),
 }

@@ -20,6 +20,16 @@ from settlement.aliases import AttributeAlias
 
 R = TypeVar("R")
 M = TypeVar("M")
+_STANDARD_COLUMNS: Final = {
+    "id": "id",
+    "payload": "body",
+    "headers": "headers",
+    "partition_key": "partition_key",
+    "retry_after": "due",
+    "attempt": "attempt",
+    "locked_until": "locked_until",
+}
+"""The columns that every standard table has, by role. Each optional one is named after its role."""
 IdType: TypeAlias = Literal["integer", "text", "uuid"]
 _REQUIRED_OUTBOX_ROLES = ("id", "name", "payload", "sent_at")
 _OUTBOX_ROLES = (*_REQUIRED_OUTBOX_ROLES, "headers", "partition_key", "processed_at")
@@ -120,8 +130,8 @@ class Table(Generic[R]):
 
     Raises:
         ValueError: A name is empty or malformed, one column has two roles, a `generated` column has no role, `fifo` is
-            set without `group`, `ordered` or `fair` conflicts with the roles, `row` is unsupported or combined with
-            `payload`, or `times`, `defaults` or `id_type` is invalid.
+            set without `group`, `ordered`, `fair` or a job set conflicts with the roles, `row` is unsupported or
+            combined with `payload`, or `times`, `defaults` or `id_type` is invalid.
 
     Attributes:
         name: The table's name, as `"table"` or `"schema.table"`. The library quotes it.
@@ -169,6 +179,9 @@ class Table(Generic[R]):
             `SqlPublisher.publish_unique`, `replace` and `cancel`.
         fair: Whether the values of `partition_key` take turns, without an order within each. False by default. Requires
             the columns of `standard`, and excludes `priority` and `ordered`. Consumers without it can share the table.
+        member_of: The column for the job set that a row is a member of. Requires the columns of `standard`.
+        closing: Whether each row closes the job set that its `unique_key` names. Requires the columns of `standard`,
+            and excludes `ordered`.
     """
 
     name: str
@@ -192,6 +205,8 @@ class Table(Generic[R]):
     ordered: bool
     unique_key: str | None
     fair: bool
+    member_of: str | None
+    closing: bool
 
     @overload
     def __init__(
@@ -217,6 +232,8 @@ class Table(Generic[R]):
         ordered: bool = False,
         unique_key: str | None = None,
         fair: bool = False,
+        member_of: str | None = None,
+        closing: bool = False,
         row: None = None,
     ) -> None: ...
     @overload
@@ -243,6 +260,8 @@ class Table(Generic[R]):
         ordered: bool = False,
         unique_key: str | None = None,
         fair: bool = False,
+        member_of: str | None = None,
+        closing: bool = False,
         row: None = None,
     ) -> None: ...
     @overload
@@ -269,6 +288,8 @@ class Table(Generic[R]):
         ordered: bool = False,
         unique_key: str | None = None,
         fair: bool = False,
+        member_of: str | None = None,
+        closing: bool = False,
         row: type[M],
     ) -> None: ...
     def __init__(
@@ -294,6 +315,8 @@ class Table(Generic[R]):
         ordered: bool = False,
         unique_key: str | None = None,
         fair: bool = False,
+        member_of: str | None = None,
+        closing: bool = False,
         row: type[Any] | None = None,
     ) -> None:
         columns = frozenset([generated] if isinstance(generated, str) else generated)
@@ -320,6 +343,8 @@ class Table(Generic[R]):
             ordered,
             unique_key,
             fair,
+            member_of,
+            closing,
         )
 
     def __attrs_post_init__(self) -> None:
@@ -356,12 +381,30 @@ class Table(Generic[R]):
             self._check_ordered()
         if self.fair:
             self._check_fair()
+        if takes_part_in_sets(self):
+            self._check_sets()
+
+    def _has_standard_columns(self) -> bool:
+        options = {"priority": self.priority, "unique_key": self.unique_key, "member_of": self.member_of}
+        expected = {**_STANDARD_COLUMNS, **{role: role for role, column in options.items() if column is not None}}
+        return self.roles == expected and self.times is None
+
+    def _check_sets(self) -> None:
+        if not self._has_standard_columns() or (self.closing and self.unique_key is None):
+            raise ValueError(
+                f"job sets need the columns of a standard table, but {self.name!r} has others; define it with Job(…) "
+                "or Table.standard(…), and pass member=True or closing=True"
+            )
+        if self.closing and self.ordered:
+            raise ValueError(
+                f"{self.name!r} cannot be both closing and ordered, because a row that waits for its set would hold up "
+                "the later ones of its key"
+            )
 
     def _check_fair(self) -> None:
         if self.ordered:
             raise ValueError(f"the keys of {self.name!r} take turns already, because it is ordered; remove fair=True")
-        standard = Table.standard(self.name, unique_key=self.unique_key is not None)
-        if self.roles != standard.roles or self.times is not None:
+        if self.priority is not None or not self._has_standard_columns():
             raise ValueError(
                 f"fair=True needs the columns of a standard table without priorities, but {self.name!r} has others; "
                 "define it with Job(…, fair=True) or Table.standard(…, fair=True)"
@@ -390,6 +433,8 @@ class Table(Generic[R]):
         unique_key: bool = False,
         ordered: bool = False,
         fair: bool = False,
+        member: bool = False,
+        closing: bool = False,
     ) -> Table[bytes]:
         """Define a table that supports leases, delays, retry limits, headers and keys. Finished rows are deleted.
 
@@ -400,29 +445,32 @@ class Table(Generic[R]):
             unique_key: Whether to add the column `unique_key`.
             ordered: Whether each key's rows are consumed in order. This adds indexes, but no column.
             fair: Whether keys take turns, without an order within a key. This adds indexes, but no column.
+            member: Whether rows can be members of job sets. This adds the indexed column `member_of`.
+            closing: Whether each row closes a job set. This adds the column `unique_key`.
 
         Returns:
             A definition with the columns `id`, `body`, `headers`, `partition_key`, `due`, `attempt` and `locked_until`.
 
         Raises:
-            ValueError: The name is empty or malformed, `id_type` is unknown, or more than one of `priority`,
-                `ordered` and `fair` is set.
+            ValueError: The name is empty or malformed, `id_type` is unknown, more than one of `priority`,
+                `ordered` and `fair` is set, or both `ordered` and `closing` are.
         """
-        same: dict[str, Any] = {role: role for role in ("headers", "partition_key", "attempt", "locked_until")}
+        columns: dict[str, Any] = dict(_STANDARD_COLUMNS)
         if priority:
-            same["priority"] = "priority"
-        if unique_key:
-            same["unique_key"] = "unique_key"
-        return Table(
-            name, id="id", payload="body", retry_after="due", id_type=id_type, ordered=ordered, fair=fair, **same
-        )
+            columns["priority"] = "priority"
+        if unique_key or closing:
+            columns["unique_key"] = "unique_key"
+        if member:
+            columns["member_of"] = "member_of"
+        table: Table[bytes] = Table(name, id_type=id_type, ordered=ordered, fair=fair, closing=closing, **columns)
+        return table
 
     def ddl(self, dialect: str) -> str:
         """Generate the SQL that creates this table, its indexes and a dead-letter table.
 
         The dead-letter table is named `dead_<name>`. A table with `group` or `dead_at` gets none, because it keeps
         its dead letters. In row mode, add the message's columns yourself. On SQLite, times are stored as REAL Unix
-        seconds.
+        seconds. A table of members or closing jobs also gets `job_set_tables`, which all such tables share.
 
         The script uses IF NOT EXISTS, so it leaves existing tables unchanged. Run it from one process, for example in a
         migration: unlike `SqlBroker.create`, concurrent first runs can fail on PostgreSQL.
@@ -516,6 +564,11 @@ def time_format(table: Table[Any], column: str) -> TimeFormat | None:
 def keys_take_turns(table: Table[Any]) -> bool:
     """Return whether claims go through a table's keys in turn, because it is ordered or fair."""
     return table.ordered or table.fair
+
+
+def takes_part_in_sets(table: Table[Any]) -> bool:
+    """Return whether a table's rows can be members of job sets, or close them."""
+    return table.member_of is not None or table.closing
 
 
 def defaults_of(table: Table[Any]) -> Mapping[str, Any]:

@@ -14,11 +14,13 @@ from links.errors import ConnectionBroken, LinkError, LinkRefused
 from links.sql.connections.runner import connect, while_busy
 from links.sql.dialect import Dialect
 from links.sql.layout import Layout
+from links.sql.model.ddl import set_listing_of
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Session, SessionError, StatementFailed
 from links.sql.model.timing import TIMING
+from links.sql.roles import declarations
 from links.sql.schemas.validate import RENAME_JOB, taken_name_problem
-from links.sql.table import InboxColumns, OutboxTable, Table, split_name
+from links.sql.table import InboxColumns, OutboxTable, Table, split_name, takes_part_in_sets
 
 _CREATE: Final = "\nCREATE TABLE IF NOT EXISTS "
 _NAME_CLASH: Final = re.compile(r"already exists|there is already an? \w+ named")
@@ -32,9 +34,9 @@ async def create_tables(
     unique: bool = True,
     others: Sequence[Table[Any]] = (),
 ) -> None:
-    """Create a queue, outbox or inbox table, and a queue's dead-letter table, unless they exist.
+    """Create a queue, outbox or inbox table, and the other tables that a queue needs, unless they exist.
 
-    See `SqlBroker.create`. For a queue table, `unique` and `others` are passed to `Ddl.queue`.
+    See `SqlBroker.create`. For a queue table, `unique` and `others` are passed to `Ddl.queue_alone`.
     """
     ddl = dialect.catalog.ddl
     name = table.table if isinstance(table, OutboxTable) else table.name
@@ -45,13 +47,13 @@ async def create_tables(
     elif table.payload is None:
         raise ValueError(_row_mode(table))
     else:
-        script = ddl.queue(table, unique=unique, others=others)
-    dead = ddl.dead_letter_name(table) if isinstance(table, Table) else None
-    if dead:
-        script = script[:-1]  # The last statement is for the dead-letter table, which has a step of its own.
+        script = ddl.queue_alone(table, unique=unique, others=others)
     steps = {name: partial(_create, dialect, name, script)}
-    if dead and isinstance(table, Table):
+    if isinstance(table, Table) and (dead := ddl.dead_letter_name(table)):
         steps.setdefault(".".join(dead), partial(_create_dead_letters, dialect, ".".join(dead), table))
+    if isinstance(table, Table) and takes_part_in_sets(table):
+        listing = set_listing_of(name)
+        steps[listing] = partial(_create, dialect, listing, ddl.statements(ddl.set_listing_layout(listing)))
     await trio.to_thread.run_sync(dialect.create_database)
     await run_alone(dialect, steps)
 
@@ -145,7 +147,7 @@ def _is_as_generated(dialect: Dialect, table: Table[Any], queue: TableSchema[Col
     """Return whether a table has just the columns and types that `Ddl.queue` declares."""
     ddl = dialect.catalog.ddl
     roles = table.roles
-    types = {**ddl.types, "id": ddl.id_types.get(table.id_type, ddl.types["id"])}
+    types = {**declarations(ddl.types), "id": ddl.id_types.get(table.id_type, ddl.types["id"])}
     if {*queue.columns} != {*map(queue.fold, roles.values())}:
         return False
     return all(dialect.catalog.has_type(queue[name], types[role].split()[0]) for role, name in roles.items())

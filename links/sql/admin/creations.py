@@ -12,10 +12,11 @@ from links.abc import Creation
 from links.sql.admin.create import create_dead_letters, create_own_table, create_tables, existing_columns, require_table
 from links.sql.database import Database
 from links.sql.layout import Layout
+from links.sql.model.ddl import set_listing_of
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue
 from links.sql.schemas.validate import moves_dead_letters
-from links.sql.table import InboxColumns, Table, script, split_name
+from links.sql.table import InboxColumns, Table, script, split_name, takes_part_in_sets
 from settlement.policy import Policy
 
 
@@ -95,4 +96,6 @@ def _queue(database: Database, table: Table[Any], others: Sequence[Table[Any]] =
     if table.payload and (dead := dialect.catalog.ddl.dead_letter_name(table)):
         # A table that lacks some of the columns may be an unrelated one, which `create_tables` refuses.
         expected = {table.name: table.roles.values(), ".".join(dead): ()}
+    if takes_part_in_sets(table):
+        expected[set_listing_of(table.name)] = ()
     return _TableCreation(database.broker, "table", table.name, partial(run, dialect, table), sql, expected=expected)

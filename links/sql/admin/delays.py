@@ -23,7 +23,7 @@ from links.sql.admin.browser import Rows
 from links.sql.admin.job_conditions import JobConditions
 from links.sql.admin.jobs import TableJobs
 from links.sql.model.session import Session
-from links.sql.model.statements import Statements, all_of, null_or_past
+from links.sql.model.statements import Statements, all_of, null_or_past, parked
 from links.waiting import JobChange, JobQuery
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
@@ -109,6 +109,10 @@ class TableDelays:
             return {}
         rows = f"{reads.schema.sql} AS j" if condition is None else reads.schema.by_key(reads.table.id)
         where = all_of(condition, reads.unfinished, f"NOT ({null_or_past(due)})")
+        if reads.table.closing:  # A parked job waits for its set, however much time passes.
+            is_parked, values = parked(due, "parked")
+            where += f" AND NOT ({is_parked})"
+            parameters |= values
         query = (
             f"SELECT {reads.id.as_id}, {due.time.exact(due.ref)}, {due.time.exact_now} FROM {rows} "
             f"WHERE {where} ORDER BY {reads.id.ref}"

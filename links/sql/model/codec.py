@@ -54,6 +54,7 @@ class ClaimedRow:
         key: The partition key column.
         first_attempt: What the attempt column holds before the first delivery.
         unique_key: The unique key column.
+        member_of: The column for the row's job set.
     """
 
     until: Any
@@ -64,6 +65,7 @@ class ClaimedRow:
     key: Any
     first_attempt: int = 1
     unique_key: Any = None
+    member_of: Any = None
 
     @property
     def token(self) -> Token:
@@ -420,10 +422,12 @@ class RowReader(Generic[R]):
                 )
 
         key = None if row.key is None else name_of(row.key)
+        unique_key = None if row.unique_key is None else unique_key_text(row.unique_key)
+        member_of = None if row.member_of is None else unique_key_text(row.member_of)
+        after = unique_key if self._table.closing else None
         delivery: Delivery[R] = new_delivery(
-            body, message, headers, number, redeliveries, self._source, name_of(row.id), key, handle
+            body, message, headers, number, redeliveries, self._source, name_of(row.id), key, handle, member_of, after
         )
         received = Received(delivery, Token(row.id, row.until, count), expires, False, kept or unreadable)
-        if row.unique_key is not None:
-            received.unique_key = unique_key_text(row.unique_key)
+        received.unique_key = unique_key
         return received

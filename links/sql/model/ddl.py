@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 from links.sql.layout import ColumnLayout, IndexLayout, Layout
 from links.sql.model.schema import Column, TableSchema
 from links.sql.roles import ROLES, declarations
-from links.sql.table import InboxColumns, OutboxTable, Table, split_name
+from links.sql.table import InboxColumns, OutboxTable, Table, split_name, takes_part_in_sets
 
 Name: TypeAlias = Sequence[str]
 """The parts of a table's name: the schema, if any, and the table."""
@@ -33,6 +33,12 @@ LIMIT_KEY: Final = "partition_key"
 """The column of a `keys_table` that holds the key."""
 LIMIT_NEXT_AT: Final = "next_at"
 """The column of a `keys_table` that holds the time before which no message of the key starts, in Unix seconds."""
+LISTED_NAME: Final = "name"
+"""The column of the list of job sets' tables that holds a table's name, without its schema."""
+LISTED_KIND: Final = "kind"
+"""The column of that list that says what the table has: `MEMBERS` or `CLOSING_JOBS`."""
+MEMBERS: Final = "members"
+CLOSING_JOBS: Final = "closing"
 
 _DEAD_LETTERS: Final = "dead-letter table with the same columns (needs an index only if it is consumed as a queue)"
 
@@ -53,6 +59,8 @@ class IndexSpec(NamedTuple):
         partial = {name.lower() for name in self.tested if f"{name} {self.test}".lower() in tests}
         if tests and not partial:  # it leaves out rows for another purpose
             return False
+        if not self.equal and not self.order:  # It is searched by the column that it tests.
+            return [name.lower() for name in columns[: len(self.tested)]] == [name.lower() for name in self.tested]
         equal = {name.lower() for name in self.equal}
         tested = {name.lower() for name in self.tested} - partial
         names = [name.lower() for name in columns if name.lower() not in partial]
@@ -68,6 +76,23 @@ class IndexSpec(NamedTuple):
 def keys_table(name: str) -> str:
     """Return the name of the table for the keys of limits, given the name that was passed to `SqlBroker.limits`."""
     return f"{name}_keys"
+
+
+def beside(table: str, name: str) -> str:
+    """Return the full name of the table `name` that is in the same schema as `table`."""
+    return ".".join((*split_name(table)[:-1], name))
+
+
+def set_listing_of(table: str) -> str:
+    """Return the name of the table that lists the tables of job sets, given one of those."""
+    return beside(table, "job_set_tables")
+
+
+def member_indexes(table: Table[Any]) -> list[IndexSpec]:
+    """Return the indexes that a table of members needs, in its queue and in its dead letters."""
+    if table.member_of is None:
+        return []
+    return [IndexSpec("members", "finds the members of a job set", (), [table.member_of], (), "IS NOT NULL")]
 
 
 def claim_index(roles: Mapping[str, str], order: Sequence[str]) -> IndexSpec:
@@ -177,23 +202,29 @@ class Ddl(ABC):
         return ".".join(map(self.quote, name))
 
     def queue(self, table: Table[Any], *, unique: bool = True, others: Sequence[Table[Any]] = ()) -> list[str]:
-        """Return the CREATE statements for a queue and its dead letters. Without `unique`, unique keys may repeat.
+        """Return the CREATE statements for all the tables of `queue_layouts`. See `queue_alone` for the options."""
+        _, *further = self.queue_layouts(table)
+        return [*self.queue_alone(table, unique=unique, others=others), *self.statements(*further)]
+
+    def queue_alone(self, table: Table[Any], *, unique: bool, others: Sequence[Table[Any]]) -> list[str]:
+        """Return the CREATE statements for a queue table and its indexes. Without `unique`, unique keys may repeat.
 
         Where tables and indexes share their names, an index leaves its usual name to a table in `others`.
         """
-        queue, *dead = self.queue_layouts(table)
+        queue, *_ = self.queue_layouts(table)
         if not self.inline_indexes:
             taken = {split_name(other.name)[-1] for other in others}
             queue = queue._replace(indexes=[_with_free_name(index, taken) for index in queue.indexes])
-        return self.statements(queue if unique else queue._replace(unique=()), *dead)
+        return self.statements(queue if unique else queue._replace(unique=()))
 
     def queue_layouts(self, table: Table[Any]) -> list[Layout]:
-        """Return the layout of a queue table, followed by the layout of its dead-letter table if it needs one."""
+        """Describe a queue table, and then any that it needs for its dead letters and for job sets."""
         roles = table.roles
         index = claim_index(roles, [roles[role] for role in ("priority", "retry_after", "id") if role in roles])
         needs_index = index.equal or index.tested or len(index.order) > 1  # otherwise the primary key serves
         indexes = [index] if needs_index else []
         indexes += order_indexes(table, index.order)
+        indexes += member_indexes(table)
         comment = "queue table"
         if "payload" not in roles:
             comment += " (the whole row is the message: add your columns here and to any dead-letter table)"
@@ -202,11 +233,19 @@ class Ddl(ABC):
         queue = self._layout(comment, split_name(table.name), columns, indexes, self.queue_options)
         if table.unique_key:
             queue = queue._replace(unique=[roles[role] for role in ("group", "unique_key") if role in roles])
-        return [queue, self._layout(_DEAD_LETTERS, dead, columns)] if dead else [queue]
+        layouts = [queue]
+        if dead:
+            layouts.append(self._dead_letter_layout(table, dead, columns))
+        if takes_part_in_sets(table):
+            layouts.append(self.set_listing_layout(set_listing_of(table.name)))
+        return layouts
+
+    def _dead_letter_layout(self, table: Table[Any], name: Name, columns: Sequence[ColumnLayout]) -> Layout:
+        return self._layout(_DEAD_LETTERS, name, columns, member_indexes(table))
 
     def dead_letters(self, table: Table[Any], name: Name) -> list[str]:
         """Return the statement for a dead-letter table of a queue that `queue` has created."""
-        return self.statements(self._layout(_DEAD_LETTERS, name, self._queue_columns(table)))
+        return self.statements(self._dead_letter_layout(table, name, self._queue_columns(table)))
 
     def _queue_columns(self, table: Table[Any]) -> list[ColumnLayout]:
         types = {**self.types, **(self.fifo_types if table.fifo else {})}
@@ -226,7 +265,7 @@ class Ddl(ABC):
             ColumnLayout(column.name, self._key(column) if column is key else f"{column.declared} NULL")
             for column in queue.writable
         ]
-        return self.statements(self._layout(_DEAD_LETTERS, name, columns))
+        return self.statements(self._dead_letter_layout(table, name, columns))
 
     def _key(self, column: Column) -> str:
         counter = self.counter if column.integer and column.filled else ""
@@ -292,6 +331,15 @@ class Ddl(ABC):
         comment = "table of the keys that wait for a limit"
         keys = self._layout(comment, split_name(keys_table(name)), columns, options=self.keyed_options)
         return [shares._replace(primary_key=[LIMIT_NAME]), keys._replace(primary_key=[LIMIT_QUEUE, LIMIT_KEY])]
+
+    def set_listing_layout(self, name: str) -> Layout:
+        """Describe the table that lists the tables of members and of closing jobs."""
+        columns = [
+            ColumnLayout("id", self.types["id"], ROLES["id"].comment),
+            ColumnLayout(LISTED_NAME, self.exact_text, "a table in this schema; the library adds the rows"),
+            ColumnLayout(LISTED_KIND, self.exact_text, f"{MEMBERS} or {CLOSING_JOBS}"),
+        ]
+        return self._layout("list of the tables that take part in job sets", split_name(name), columns)
 
     def _columns(
         self, roles: Mapping[str, str], types: Mapping[str, str], *, generated: bool = True
@@ -360,4 +408,5 @@ class Ddl(ABC):
 
     def _index(self, name: Name, index: IndexSpec) -> IndexLayout:
         where = " AND ".join(f"{self.quote(column)} {index.test}" for column in index.tested)
-        return IndexLayout(self.index_name(name, index), [*index.equal, *index.order], where, index.comment)
+        columns = [*index.equal, *index.order] or [*index.tested]
+        return IndexLayout(self.index_name(name, index), columns, where, index.comment)

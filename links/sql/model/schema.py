@@ -332,6 +332,10 @@ class TableSchema(Generic[C]):
         """Name the table, as `j`, for a statement that looks up its rows by a unique column."""
         return f"{self.sql} AS j"
 
+    def by_index(self, column: str, alias: str) -> str:
+        """Name the table for a query that looks up rows by a column that is first in one of its indexes."""
+        return f"{self.sql} AS {alias}"
+
     def beside_key_range(self, condition: str) -> str:
         """Adapt a condition for a query that is to read a range of a unique column, and no other index."""
         return condition

@@ -21,6 +21,7 @@ from links.sql.model.session import Parameters, Query, StatementFailed
 from links.sql.table import Table, defaults_of
 from settlement.failures import FailureRecord
 from settlement.limits import Limit
+from settlement.sets import PARKED_BEYOND
 from settlement.sql import (
     AdvisoryLock,
     ClaimStrategy,
@@ -107,6 +108,12 @@ def null_or_past(column: Column) -> str:
     return f"({column.sql} IS NULL OR {past})" if column.nullable else past
 
 
+def parked(due: Column, name: str) -> Query:
+    """Return a condition that holds if the closing job `j` is parked, and its one parameter, which is called `name`."""
+    # As a subquery, the time is computed once, and an index can serve the comparison.
+    return f"{due.ref} > (SELECT {due.time.from_now(f'%({name})s')})", {name: due.time.offset(PARKED_BEYOND)}
+
+
 def _if_present(schema: TableSchema[Any], name: str | None) -> Column | None:
     """Return a column that a dead-letter table may lack, although it shares the definition of a queue that has it."""
     return schema.get(name) if name is not None and name in schema else None
@@ -134,6 +141,7 @@ class Statements(ABC, Generic[S]):
         self.dead_at: Column | None = schema.get(table.dead_at)
         self.group: Column | None = schema.get(table.group)
         self.unique_key: Column | None = _if_present(schema, table.unique_key)
+        self.member_of: Column | None = _if_present(schema, table.member_of)
         self.priority: Column | None = _if_present(schema, table.priority)
         self.headers: Column | None = None if table.headers in table.generated else schema.get(table.headers)
         """The headers column, if the library may write it."""
@@ -169,10 +177,11 @@ class Statements(ABC, Generic[S]):
             self.increment = f"{self.attempt.sql} = {counted}"
 
         unique_name = table.unique_key if self.unique_key else None
-        roles = (table.id, table.attempt, table.payload, table.headers, table.partition_key, unique_name)
+        set_name = table.member_of if self.member_of else None
+        roles = (table.id, table.attempt, table.payload, table.headers, table.partition_key, unique_name, set_name)
         present = [name for name in roles if name]
-        *positions, unique_key = [present.index(name) if name else _ABSENT for name in roles]
-        self._fields = itemgetter(*positions, _FIRST_ATTEMPT, unique_key)
+        *positions, unique_key, member_of = [present.index(name) if name else _ABSENT for name in roles]
+        self._fields = itemgetter(*positions, _FIRST_ATTEMPT, unique_key, member_of)
         self._width = len(present)
         self._names = schema.names
 
@@ -190,8 +199,7 @@ class Statements(ABC, Generic[S]):
         number = self.stored_attempt if counted else self.next_attempt
         attempt = [number] if self.attempt else []
         content = [self.schema[name].as_content for name in (table.payload, table.headers, table.partition_key) if name]
-        if self.unique_key:
-            content.append(self.unique_key.as_name)
+        content += [column.as_name for column in (self.unique_key, self.member_of) if column]
         whole = [] if table.payload else [column.ref for column in self.schema.columns.values()]
         return [self.id.as_id, *attempt, *content, *whole]
 

@@ -104,6 +104,10 @@ def _column(row: Sequence[Any]) -> MysqlColumn:
     )
 
 
+def _is_exact_text(column: MysqlColumn) -> bool:
+    return column.base_type == "varchar" and column.declared.endswith(_EXACT_COLLATIONS)
+
+
 def _indexes(rows: Sequence[Mapping[str, Any]]) -> list[Index]:
     """Build a table's visible B-tree indexes from its rows in `information_schema.STATISTICS`."""
     found: dict[str, list[Mapping[str, Any]]] = {}
@@ -134,6 +138,7 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
         "headers": "JSON or LONGTEXT",
     }
     time_types = "DATETIME (in UTC) or TIMESTAMP"
+    hides_forbidden_tables = True
     requires_move_privileges = False  # released versions start without them
 
     async def describe(self, session: MysqlSession, table: str) -> MysqlSchema | None:
@@ -261,14 +266,15 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
         inexact: dict[str, str] = {}
         for name in key:
             column = schema[name]
-            is_exact_text = column.base_type == "varchar" and column.declared.endswith(_EXACT_COLLATIONS)
-            if column.base_type != "varbinary" and not is_exact_text:
+            if column.base_type != "varbinary" and not _is_exact_text(column):
                 inexact[name] = f"is {column.declared}"
         return inexact
 
     def column_problem(self, schema: MysqlSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
         found = schema[column]
         remedy = f"declare it {self.advice[role]}"
+        if role == "member_of" and not _is_exact_text(found):
+            return f"is {found.declared}, so the names of different sets can count as equal; {remedy}"
         if role == "group" and fifo and found.folds:
             return (
                 "has a collation that can treat different names as equal, but FIFO groups need exact comparison; "

@@ -172,6 +172,7 @@ class MysqlInserter(Inserter):
     """Builds and runs INSERT statements for MySQL and MariaDB, on the library's connections and the application's."""
 
     driver = "pymysql"
+    locks_what_inserts_read = True
     unique_keys = _UniqueKeySql
     quote = staticmethod(DDL.quote)
     time = staticmethod(_due)

@@ -223,6 +223,11 @@ class MysqlSchema(TableSchema[MysqlColumn]):
         names = [index.name for index in self.indexes if index.unique and index.columns == (key.lower(),)]
         return f"{self.sql} AS j{_forced(names[0] if names else None)}"
 
+    def by_index(self, column: str, alias: str) -> str:
+        """Name the table with a hint that forces the index. If most rows match, the optimizer would read them all."""
+        names = [index.name for index in self.indexes if index.columns[:1] == (column.lower(),)]
+        return f"{self.sql} AS {alias}{_forced(names[0] if names else None)}"
+
     def update_by_key(self, assignments: str, key: str) -> str:
         return f"UPDATE {self.by_key(key)} SET {assignments} WHERE {self[key].among('ids')}"
 

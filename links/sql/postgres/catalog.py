@@ -34,7 +34,8 @@ SELECT a.attname, COALESCE(b.typname, t.typname), n.nspname, t.typname, t.typcat
        a.attidentity <> '' OR d.adbin IS NOT NULL OR t.typdefault IS NOT NULL,
        CASE WHEN t.typtype = 'd' THEN t.typtypmod ELSE a.atttypmod END,
        ARRAY(SELECT enumlabel::text FROM pg_catalog.pg_enum WHERE enumtypid = t.oid ORDER BY enumsortorder),
-       pg_catalog.format_type(a.atttypid, a.atttypmod)
+       pg_catalog.format_type(a.atttypid, a.atttypmod),
+       (SELECT collname FROM pg_catalog.pg_collation WHERE oid = a.attcollation)
 FROM pg_catalog.pg_attribute a
 JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
 JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace
@@ -202,7 +203,8 @@ def regclass(table: str) -> str:
 
 def _column(row: Sequence[Any]) -> PostgresColumn:
     """Build a column's description from a row of the catalog query `_COLUMNS`."""
-    name, base, type_schema, type_name, category, default, nullable, computed, filled, modifier, labels, declared = row
+    name, base, type_schema, type_name, category, default, nullable, computed, filled, modifier, *more = row
+    labels, declared, collation = more
     rounds = base in ("timestamp", "timestamptz") and modifier >= 0
     qualified = DDL.qualified((type_schema, type_name)).replace("%", "%%")
     temporal = base == "timestamptz"
@@ -226,6 +228,7 @@ def _column(row: Sequence[Any]) -> PostgresColumn:
         base_type=base,
         cast=qualified,
         category=category,
+        collation=collation,
     )
 
 
@@ -314,6 +317,15 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
             for table, (_, oid, row_type, *place) in zip(tables, found, strict=True)
         ]
         return Shape(tuple(structure for structure, *_ in found), identities, fingerprint)
+
+    async def through_indexes(self, session: PostgresSession, query: Query) -> Result:
+        """Run a statement with a new plan that can only read indexes.
+
+        Statistics may call a table empty, or say that most rows match. Either makes a sequential scan look cheap.
+        """
+        settings = (f"SET LOCAL {name} = off" for name in ("enable_seqscan", "enable_bitmapscan", "jit"))
+        *_, result = await session.batch(*settings, query)
+        return result
 
     async def kind_of(self, session: PostgresSession, name: str) -> str | None:
         kind = (await session.execute(_KIND, {"name": regclass(name)})).value
@@ -479,6 +491,11 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
         return folded | typed
 
     def column_problem(self, schema: PostgresSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
+        if role == "member_of" and (schema[column].base_type != "text" or schema[column].collation != "C"):
+            return (
+                "differs from the unique keys of closing jobs in its type or collation, so its index could not find "
+                f"their members; declare it {self.advice[role]}"
+            )
         if role != "group" or not fifo:
             return None
         if schema[column].base_type in _EXACT_TEXT_TYPES or schema[column].labels:

@@ -135,11 +135,13 @@ class PostgresColumn(Column):
         base_type: The name of its type or, for a domain, of the underlying type.
         cast: Its quoted and schema-qualified type.
         category: The type's category, such as A for arrays.
+        collation: The name of its collation, if it has one.
     """
 
     base_type: str
     cast: str
     category: str
+    collation: str | None = None
 
     def time_in(self, stored: TimeFormat) -> TimeCodec | None:
         if stored.unit and self.base_type == "int8":

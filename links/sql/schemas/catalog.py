@@ -68,6 +68,8 @@ class Catalog(ABC, Generic[N, S]):
     """Whether lacking a privilege to finish a dead-letter move is a problem, or only a warning."""
     cheap_fingerprint: ClassVar[bool] = False
     """Whether `fingerprint` is cheap enough to be checked before every operation."""
+    hides_forbidden_tables: ClassVar[bool] = False
+    """Whether `describe` leaves out the tables and columns on which this user has no privilege."""
     has_shapes: ClassVar[bool] = False
     """Whether this dialect implements `shapes`, so that tables of equal structure can share one validation."""
 
@@ -136,6 +138,10 @@ class Catalog(ABC, Generic[N, S]):
                 break
             index = index._replace(suffix=f"{suffix}{number}")
         return self.ddl.create_index(name, index, schema.online_index)
+
+    async def through_indexes(self, session: N, query: Query) -> Result:
+        """Run a statement that must use indexes, whatever the statistics of its tables say, in one round trip."""
+        return await session.execute(*query)
 
     async def inserted_id(self, session: N, schema: S, column: str, result: Result) -> Any:
         """Return the generated id of a row, given the result of `schema.insert(…, returning=column)`."""

@@ -14,7 +14,7 @@ from typing import Any, Final
 import attrs
 
 from links.errors import LinkRefused
-from links.sql.model.ddl import claim_index, order_indexes
+from links.sql.model.ddl import claim_index, member_indexes, order_indexes
 from links.sql.model.schema import Column, ForeignKey, TableSchema
 from links.sql.model.session import Failure, Parameters, Session, StatementFailed
 from links.sql.model.statements import QueueSpec, Statements, key_columns, no_unique_index
@@ -22,6 +22,7 @@ from links.sql.roles import ROLES
 from links.sql.schemas.catalog import GRANT, Catalog
 from links.sql.table import InboxColumns, OutboxTable, Table, fields_of, keys_take_turns, split_name, time_format
 from links.sql.times import parse_format
+from settlement.delivery import MAX_UNIQUE_KEY
 from settlement.policy import Policy
 from settlement.sql import AdvisoryLock
 
@@ -284,6 +285,9 @@ class Validator:
             if name not in schema
         ]
         for role, name in roles.items():
+            if name not in schema and role == "member_of":
+                problems.append(f"there is no column {name!r} for job sets; run: {self._member_migration(table)}")
+                continue
             if name not in schema:
                 or_job = " or Job(…)" if definition == "Table" else ""
                 problems.append(
@@ -304,6 +308,16 @@ class Validator:
             if problem:
                 problems.append(f"column {name!r} ({role}) {problem}")
         return problems
+
+    def _member_migration(self, table: Table[Any]) -> str:
+        """Return the statements that let a table's rows be members. Dead letters go first, since moves copy columns."""
+        ddl = self._catalog.ddl
+        column = f"{table.member_of} {self._catalog.advice['member_of']}"
+        statements: list[str] = []
+        for name in filter(None, (ddl.dead_letter_name(table), split_name(table.name))):
+            statements.append(f"ALTER TABLE {ddl.qualified(name)} ADD {column};")
+            statements += [ddl.create_index(name, index) for index in member_indexes(table)]
+        return " ".join(statements)
 
     async def _id_problem(self, schema: TableSchema[Column], table: Table[Any]) -> str | None:
         if problem := await self._catalog.id_problem(self._session, schema, table):
@@ -376,6 +390,9 @@ class Validator:
         if role == "attempt":
             if not column.integer:
                 return f"is {column.type}, but must have an integer type; {remedy}"
+        elif role == "member_of":
+            if not column.textual or not column.nullable or (column.length or MAX_UNIQUE_KEY) < MAX_UNIQUE_KEY:
+                return f"must accept NULL and any text of up to {MAX_UNIQUE_KEY} characters; {remedy}"
         elif schema.typed and not column.textual:
             if role in ("group", "name") and not column.labels:
                 return f"is {column.type}, but must have a text type; {remedy}"
@@ -418,6 +435,7 @@ class Validator:
                 f"each claim {scan}, so claims slow down as the table grows; create the index{also}: {index}"
             )
         warnings.append(await self._index_problem(statements))
+        warnings.append(await self._member_index_problem(table, schema))
         return [f"{self._subject}: {line}" for line in warnings if line]
 
     async def _sequence_problem(self, statements: Statements[Any]) -> str | None:
@@ -451,6 +469,15 @@ class Validator:
             )
         option = "fair" if statements.table.fair else "ordered"
         return f"{option}=True lacks an index, so claims read many rows and slow down as the table grows; run: {advice}"
+
+    async def _member_index_problem(self, table: Table[Any], schema: TableSchema[Column]) -> str | None:
+        """Check the index on the members of job sets, in a queue or its dead letters."""
+        for index in member_indexes(table):
+            existing = await self._catalog.indexes(self._session, schema)
+            if not any(index.is_served_by(*each) for each in existing):
+                advice = await self._catalog.index_advice(self._session, schema, index)
+                return f"member=True lacks an index, so each look at a job set reads the whole table; run: {advice}"
+        return None
 
     async def _all_valid(self, statements: Sequence[tuple[str, Parameters]]) -> bool:
         """Try built-in statements together. After False, `_dry_run` must check each, which names the one that fails."""
@@ -506,6 +533,7 @@ class Validator:
             if column is not lease and dead[column.name].storage != column.storage
         ]
         warnings += (_collision(statements, dead, key) for key in dead.unique)
+        warnings.append(await self._member_index_problem(statements.table, dead))
         return dead, [f"{self._subject}: {line}" for line in warnings if line]
 
     async def move(self, statements: Statements[Any], dead: TableSchema[Column]) -> list[str]:

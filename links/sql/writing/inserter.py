@@ -22,8 +22,10 @@ from links.sql.model.statements import no_unique_index
 from links.sql.table import Table, defaults_of, split_name
 from links.sql.times import NOW
 from links.sql.writing.known_tables import Facts, facts_of, forgetting
+from links.sql.writing.set_listing import SetListing, needs_set_listing
 from links.sql.writing.size_limits import SizeLimit, may_be_too_large, stored_size
-from links.sql.writing.unique_keys import KeyAction, Now, UniqueKeySql, cancel_keyed, insert_keyed
+from links.sql.writing.unique_keys import KeyAction, Now, Run, UniqueKeySql, cancel_keyed, insert_keyed
+from settlement.sets import second_closing_job
 
 When: TypeAlias = float | datetime
 """A row's due time: either seconds from now by the database's clock, or an instant."""
@@ -69,6 +71,7 @@ class ApplicationRow(NamedTuple):
         stamped: The columns to set to the current time.
         keyed: What to do about a row that has the same unique key, if this one has such a key.
         notify: Whether to announce the row when the transaction commits, if the database can.
+        closes: The job set that the row closes, which is also its unique key, if any.
     """
 
     table: Table[Any]
@@ -79,6 +82,7 @@ class ApplicationRow(NamedTuple):
     stamped: Sequence[str] = ()
     keyed: KeyAction | None = None
     notify: Notify = Notify.NEVER
+    closes: str | None = None
 
     @property
     def times(self) -> dict[str, When]:
@@ -150,6 +154,7 @@ def column_for(table: Table[Any], role: str) -> str:
     if column is not None and column not in table.generated:
         return column
     phrases = {"partition_key": "a key", "retry_after": "a delay", "group": "a group", "priority": "a priority"}
+    phrases["member_of"] = "a member of a job set"
     what = phrases.get(role, role)
     why = f"column {column!r} ({role}) is listed in generated=(…), so inserts omit it"
     if column is None:
@@ -254,6 +259,8 @@ class Inserter(ABC):
     unique_keys: ClassVar[type[UniqueKeySql]] = UniqueKeySql
     shared: SharedWrites | None = None
     """The dialect's statements for merging concurrent writes by id or unique key, if it has any."""
+    locks_what_inserts_read: ClassVar[bool] = False
+    """Whether an INSERT locks the rows and gaps that its subquery reads, so that other writers would wait."""
     max_parameters: ClassVar[float] = math.inf
     """The most parameters of a statement that every supported version and driver accepts."""
 
@@ -278,6 +285,10 @@ class Inserter(ABC):
         group = columns[table.group] if table.group else None
         key = columns[table.unique_key or ""]
         return self.unique_keys(table, group, key, partial(Binding, style, self.quote))
+
+    def set_listing(self, table: Table[Any], style: Style, run: Run) -> SetListing:
+        """Return the statements that list a table as taking part in job sets."""
+        return SetListing(table, partial(Binding, style, self.quote), run, self.locks_what_inserts_read)
 
     def on_conflict(self, row: ApplicationRow, style: Style) -> str:
         """Return the clause of a row's INSERT that its unique key needs, if any."""
@@ -415,6 +426,7 @@ class Inserter(ABC):
     async def _apply_many(self, connection: Any, rows: Sequence[ApplicationRow], *, notify: Notify) -> None:
         if not rows:
             return
+        await self._prepare_sets(connection, rows[0])
         rows = await self.completed(connection, rows)
         max_size = await self.max_size(connection)
         sizes = [*map(_size, rows)]
@@ -432,6 +444,29 @@ class Inserter(ABC):
         if notify is not Notify.NEVER:
             await self.notify(connection, rows[0]._replace(notify=notify))
 
+    async def _prepare_sets(self, connection: Any, row: ApplicationRow) -> None:
+        """Before a member or a closing job is written, list its table, and look for another closing job of its set.
+
+        Nothing is cached, because the transaction that has listed a table may yet roll back.
+        """
+        table = row.table
+        if not row.closes and row.columns.get(table.member_of or "") is None:
+            return
+        listing = self.set_listing(table, self.style, partial(self.execute, connection))
+        try:
+            await listing.add()
+        except Exception as error:
+            error.add_note(f"The message was not written. {needs_set_listing(table)}.")
+            raise
+        if row.closes:
+
+            async def has_keys(other: Table[Any]) -> bool:
+                known = self.known(connection, other.name)
+                known.clear()  # On PostgreSQL, reading a table that has been dropped would abort the transaction.
+                return await self.holds(connection, other, "unique_key", "1 = 1")
+
+            await listing.refuse_other_closing_job(row.closes, has_keys)
+
     async def _apply(self, connection: Any, row: ApplicationRow) -> Any:
         results: list[Any] = []
 
@@ -444,6 +479,7 @@ class Inserter(ABC):
 
         if may_be_too_large(row.columns.values()):
             await self.check_application_row(connection, row)
+        await self._prepare_sets(connection, row)
         if row.keyed is None:
             return row.result(await write())
         sql = self.key_sql(row, self.style)
@@ -452,6 +488,8 @@ class Inserter(ABC):
             return await cancel_keyed(sql, now, run)
         try:
             written = await insert_keyed(sql, row.keyed, write, now, run)
+            if row.closes and not written:
+                raise PublishNotAccepted(second_closing_job(row.closes, row.table.name))
             return row.result(results[-1] if written else False)
         except Exception as error:
             if re.search("ON CONFLICT (clause does not|specification)", str(error)):  # only for the sake of advice

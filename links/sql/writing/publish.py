@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Awaitable, Callable, Container, Hashable, Iterator, Sequence
 from contextlib import nullcontext
 from datetime import datetime
@@ -87,7 +88,8 @@ class Insert(Operation):
         kind = self._merges_as() if len(messages) == 1 and self.monitored else None
         if kind is not None:
             message, when, _ = messages[0]
-            shapes = ((writer, kind, not message.headers, message.key is None, type(when), type(message.priority)),)
+            omitted = (not message.headers, message.key is None, message.member_of is None)
+            shapes = ((writer, kind, omitted, type(when), type(message.priority)),)
         self.lane = writer.lane(shapes, small=size + len(messages) * ROW_OVERHEAD < _SHARED_SIZE)
 
     def _merges_as(self) -> Hashable:
@@ -311,6 +313,8 @@ class TableWriter:
         self._checked: TableSchema[Column] | None = None
         self.unique_in: TableSchema[Column] | None = None
         """The schema whose index on `unique_key` has been checked."""
+        self.listed_until = -math.inf
+        """Until when, by `time.monotonic`, the table is taken to be listed among those of job sets."""
 
     @property
     def is_checked(self) -> bool:
@@ -371,6 +375,8 @@ class TableWriter:
             row[column_for(table, "partition_key")] = message.key
         if message.priority is not None:
             row[column_for(table, "priority")] = int(message.priority)
+        if message.member_of is not None:
+            row[column_for(table, "member_of")] = message.member_of
         if new.when is not None:
             name = column_for(table, "retry_after")
             row[name] = _time(schema, name, new.when)

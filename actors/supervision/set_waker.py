@@ -1,0 +1,137 @@
+"""Wakes the closing jobs of job sets that have ended. `settlement.sets` explains that.
+
+One waker serves all the subscriptions of a runtime whose sets are in one store. Its mailbox holds the names of the sets
+of which a member has ended here, and it looks at those at once. If the runtime handles closing jobs, the waker also
+*sweeps*: it looks at every parked job about once a second. That finds the sets that have no members at all, and those
+whose last member was removed by an operator, an older release or a worker that has died since.
+
+Restart rule: after a failure, the waker degrades its subscriptions and tries again, without a limit. Cancellation: the
+names in the mailbox are left to another worker's sweep.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+import trio
+
+from actors.reporting.recorder import LedgerRecorder
+from links.abc import Received, Source, in_background
+from links.errors import LinkError
+from links.set_store import SetStore, in_sets
+from settlement.ledger import FinalStatus
+from settlement.sets import pause_after_sweep
+
+__all__ = ["SetWaker", "wakers_of"]
+
+SPACING: Final = 0.1
+"""The least seconds between two looks, so that the members that end meanwhile share one statement."""
+SLOW: Final = 10.0
+"""The seconds after which an unfinished look degrades the subscriptions."""
+_AFTER_FAILURE: Final = 1.0
+_MOST_NAMES: Final = 1000
+"""How many names the mailbox holds. If more sets need a look, a sweep replaces it."""
+_OPERATION: Final = "waking closing jobs"
+_STILL_IN_QUEUE: Final = frozenset({FinalStatus.RETRIED, FinalStatus.DELAYED, FinalStatus.UNSETTLED})
+
+
+class SetWaker:
+    """Wakes the closing jobs in one store."""
+
+    def __init__(self, store: SetStore) -> None:
+        self.store = store
+        self._recorders: list[LedgerRecorder] = []
+        self._sweeps = False
+        self._next_sweep = math.inf
+        self._names: set[str] = set()
+        self._has_mail = trio.Event()
+
+    def serve(self, recorder: LedgerRecorder, *, closing: bool) -> None:
+        """Follow the deliveries of a subscription from now on. With `closing`, it handles closing jobs."""
+        self._recorders.append(recorder)
+        self._sweeps = self._sweeps or closing
+        recorder.tell_of_endings(self._deliveries_ended)
+
+    def _deliveries_ended(self, status: FinalStatus, batch: Sequence[Received[Any]]) -> None:
+        if status is FinalStatus.DELAYED:
+            # A closing job's last member may have ended between the check and its parking.
+            self._post(each.delivery.after for each in batch)
+        elif status not in _STILL_IN_QUEUE:
+            self._post(each.delivery.member_of for each in batch)
+
+    def _post(self, names: Iterable[str | None]) -> None:
+        self._names.update(filter(None, names))
+        if len(self._names) > _MOST_NAMES:
+            self._names.clear()
+            self._next_sweep = -math.inf
+            self._has_mail.set()
+        elif self._names:
+            self._has_mail.set()
+
+    async def run(self) -> None:
+        """Wake closing jobs until cancelled. Cancellation: some may have been woken."""
+        if self._sweeps:
+            self._next_sweep = -math.inf
+        while True:
+            with trio.move_on_at(self._next_sweep):
+                await self._has_mail.wait()
+            self._has_mail = trio.Event()
+            try:
+                await self.store.broker.until_up()
+                async with in_background(self._report_delay):
+                    await self._look()
+            except LinkError as error:
+                self._degrade(error)
+                self._next_sweep = trio.current_time()  # It covers the names that were being looked at.
+                pause = _AFTER_FAILURE
+            else:
+                for recorder in self._recorders:
+                    recorder.recover(_OPERATION)
+                pause = SPACING
+            await trio.sleep(pause)
+
+    async def _look(self) -> None:
+        """Sweep if that is due, and otherwise look at the sets in the mailbox."""
+        names = self._names
+        self._names = set()
+        started = trio.current_time()
+        if started < self._next_sweep:
+            if names:
+                await self.store.wake(names)
+            return
+
+        self._next_sweep = math.inf
+        found = await self.store.wake(None)
+        now = trio.current_time()
+        if found >= self.store.wakes_at_once:
+            self._next_sweep = now
+        elif self._sweeps:
+            self._next_sweep = min(self._next_sweep, now + pause_after_sweep(now - started))
+
+    async def _report_delay(self, task_status: trio.TaskStatus[None]) -> None:  # noqa: ASYNC114 -- started only above
+        task_status.started()
+        await trio.sleep(SLOW)
+        self._degrade(
+            f"{self.store.broker.name} has not answered within {SLOW:g} s; check that the database responds, and that "
+            "no transaction has locked a table of members or closing jobs"
+        )
+
+    def _degrade(self, cause: object) -> None:
+        for recorder in self._recorders:
+            recorder.degrade(
+                _OPERATION, f"{cause}; meanwhile, closing jobs may wait although their sets have ended", self
+            )
+
+
+def wakers_of(subscriptions: Iterable[tuple[Source[Any], LedgerRecorder]]) -> list[SetWaker]:
+    """Return the wakers that some subscriptions need, given the source and the recorder of each."""
+    wakers: dict[SetStore, SetWaker] = {}
+    for source, recorder in subscriptions:
+        part = in_sets(source)
+        if part is not None and not part.store.wakes_itself:
+            if part.store not in wakers:
+                wakers[part.store] = SetWaker(part.store)
+            wakers[part.store].serve(recorder, closing=part.roles.closing)
+    return [*wakers.values()]

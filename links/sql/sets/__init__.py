@@ -1,0 +1,1 @@
+"""Job sets in a database: reading whether they have ended, waking their closing jobs, and cancelling them."""

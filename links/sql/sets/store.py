@@ -1,0 +1,201 @@
+"""The job sets of a database. `statements` has their SQL, and `writing.set_listing` explains the list of tables."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
+from typing import Any, Final, TypeVar, cast
+
+from links.abc import Source
+from links.errors import LinkRefused, OperationFailed
+from links.set_store import Deletion, SetProgress, SetStore
+from links.sql.database import Database
+from links.sql.model.codec import name_of
+from links.sql.model.ddl import CLOSING_JOBS, MEMBERS, beside, set_listing_of
+from links.sql.model.schema import Column, TableSchema
+from links.sql.model.session import Failure, Query, Session, StatementFailed
+from links.sql.sets.statements import AT_ONCE, LIST_HAS_GROWN, Listed, SetStatements
+from links.sql.sets.tables import has_reappeared, read_statements
+from links.sql.table import Table, split_name
+from settlement.delivery import Delivery
+
+T = TypeVar("T")
+_TRIES: Final = 10
+"""How often an operation is tried if the tables keep changing. Each newly listed table costs one try at most."""
+
+
+class _Outdated(Exception):
+    """The statements have left out a table that takes part in sets, so their answer does not count."""
+
+
+def set_store(database: Database, table: str) -> SqlSetStore:
+    """Return the sets in the schema of a table. Each schema of a database has one such object."""
+    listing = set_listing_of(table)
+    key = database.dialect.canonical(listing)
+    if key not in database.set_stores:
+        database.set_stores[key] = SqlSetStore(database, listing)
+    return cast("SqlSetStore", database.set_stores[key])
+
+
+class SqlSetStore(SetStore):
+    """The sets of the tables that are listed in the table `listing`, which are those of one schema.
+
+    The methods that take a session change nothing but a cache, because the executor may repeat them.
+    """
+
+    wakes_at_once = AT_ONCE
+
+    def __init__(self, database: Database, listing: str) -> None:
+        self.broker = database.broker
+        self._database = database
+        self._listing = listing
+        self._own: frozenset[Listed] = frozenset()
+        """The tables that this process consumes. They count even if someone deletes them from the list."""
+        self._cached: tuple[object, SetStatements] | None = None
+        """The latest statements, with the connections on which they were read. Later ones may reach another server."""
+
+    async def _call(
+        self, function: Callable[[SetStatements, Session], Awaitable[T]], doing: str, *, idempotent: bool = True
+    ) -> T:
+        """Run a function with current statements. It raises `_Outdated` if it finds that they are not."""
+
+        async def call(session: Session) -> T:
+            try:
+                return await self._with_statements(function, session)
+            except StatementFailed as error:
+                if Failure.DENIED not in error.failure:
+                    raise
+                raise LinkRefused(
+                    f"{error}; grant this user SELECT on {self._listing!r}, on the tables that it lists and on their "
+                    "dead letters, UPDATE on those of closing jobs, and DELETE on those whose sets it cancels"
+                ) from error.__cause__
+
+        return await self._database.call(call, doing, idempotent=idempotent, table=self._listing)
+
+    async def _with_statements(self, function: Callable[[SetStatements, Session], Awaitable[T]], session: Session) -> T:
+        for _ in range(_TRIES):
+            cached = self._cached
+            connections = self._database.connections
+            is_new = cached is None or cached[0] is not connections or not self._own <= {*cached[1].listed}
+            if cached is None or is_new:
+                statements = await read_statements(self._database.dialect.catalog, session, self._listing, self._own)
+                cached = (connections, statements)
+                self._cached = cached
+            try:
+                return await function(cached[1], session)
+            except _Outdated:
+                self._cached = None
+            except StatementFailed as error:
+                if error.failure & (Failure.TRANSIENT | Failure.CONFLICT):
+                    raise
+                self._cached = None  # A table may have been dropped or altered.
+                if is_new:
+                    raise
+        raise OperationFailed(f"the tables that {self._listing!r} lists keep changing; try again")
+
+    async def _select(self, session: Session, query: Query) -> Sequence[Sequence[Any]]:
+        return (await self._database.dialect.catalog.through_indexes(session, query)).rows
+
+    async def _select_from_all(self, statements: SetStatements, session: Session, query: Query) -> list[Sequence[Any]]:
+        """Run a query that counts the tables it has missed, and return its other columns. Raises `_Outdated`."""
+        rows = await self._select(session, query)
+        if any(unread for unread, *_ in rows):
+            raise _Outdated
+        if await has_reappeared(self._database.dialect.catalog, session, statements):
+            raise _Outdated
+        return [row[1:] for row in rows]
+
+    async def check(self, table: Table[Any]) -> None:
+        """Raise `LinkRefused` if a consumer of this table could not follow its sets. Cancellation: no effect."""
+        name = split_name(table.name)[-1]
+        if table.member_of is not None:
+            self._own |= {Listed(name, MEMBERS)}
+        if table.closing:
+            self._own |= {Listed(name, CLOSING_JOBS)}
+
+        async def read(statements: SetStatements, session: Session) -> None:
+            await self._find_ended([""], statements, session)
+
+        await self._call(read, "cannot read the job sets")
+
+    async def may_close(self, source: Source[Any], deliveries: Sequence[Delivery[Any]]) -> bool:
+        table = beside(self._listing, split_name(source.name)[-1])
+        names = {each.after for each in deliveries if each.after is not None}
+
+        async def look(statements: SetStatements, session: Session) -> bool:
+            closing = next((each for each in statements.closing if each.name == table), None)
+            if closing is None:
+                raise _Outdated
+            rows = await self._select_from_all(statements, session, statements.check(closing, names))
+            ended = {name_of(row_id) for row_id, has_ended in rows if has_ended}
+            return all(each.id in ended for each in deliveries)
+
+        return await self._call(look, "cannot tell whether a job set has ended")
+
+    async def wake(self, names: Collection[str] | None) -> int:
+        found = await self._call(partial(self._find_ended, names), "cannot look for job sets that have ended")
+        for table, ended in found.items():
+            await self._call(partial(self._make_due, table, ended), f"cannot wake the closing jobs of {table!r}")
+            self._database.published(table, None)
+        return sum(map(len, found.values()))
+
+    async def _find_ended(
+        self, names: Collection[str] | None, statements: SetStatements, session: Session
+    ) -> dict[str, list[str]]:
+        """Return the names of the sets that have ended, by the table in which their closing jobs are parked."""
+        found = defaultdict[str, list[str]](list)
+        for position, name in await self._select(session, statements.ended(names)):
+            if position == LIST_HAS_GROWN:
+                raise _Outdated
+            found[statements.closing[position].name].append(name)
+        return found
+
+    async def _make_due(self, table: str, names: Sequence[str], statements: SetStatements, session: Session) -> None:
+        for closing in statements.closing:
+            if closing.name == table:
+                async with session.atomic():
+                    locked = await self._select(session, statements.lock_parked(closing, names))
+                    if locked:
+                        await self._select(session, statements.make_due(closing, [row_id for (row_id,) in locked]))
+
+    async def progress(self, name: str) -> SetProgress:
+        async def count(statements: SetStatements, session: Session) -> SetProgress:
+            [(waiting, failed)] = await self._select_from_all(statements, session, statements.progress(name))
+            return SetProgress(int(waiting), int(failed))
+
+        return await self._call(count, f"cannot count the members of set {name!r}")
+
+    async def delete_some(self, names: Collection[str]) -> Deletion:
+        async def delete(statements: SetStatements, session: Session) -> tuple[Deletion, list[str]]:
+            async with session.atomic():
+                deletion = await self._delete_some(names, statements, session)
+            return deletion, [each.name for each in statements.members]
+
+        deletion, tables = await self._call(delete, "cannot cancel the job set", idempotent=False)
+        if deletion.deleted:
+            for table in tables:  # In an ordered table, a deletion lets the next row of its key start.
+                self._database.published(table, None)
+        return deletion
+
+    async def _delete_some(self, names: Collection[str], statements: SetStatements, session: Session) -> Deletion:
+        """Delete members and then closing jobs, in the caller's transaction.
+
+        A member that is being acknowledged may be adding the set's closing job. Deleting that member waits for its
+        commit, and the closing job is found afterwards. So a cancelled set never looks as if it had ended.
+        """
+
+        async def delete(table: TableSchema[Column], ids: list[Any]) -> int:
+            return (await session.execute(table.delete("id"), {"ids": ids})).rowcount if ids else 0
+
+        deleted = 0
+        nested: set[str] = set()
+        for table in statements.members:
+            rows = await self._select(session, statements.some_members(table, names))
+            nested.update(closes for _, closes in rows if closes is not None)
+            deleted += await delete(table, [row_id for row_id, _ in rows])
+        for table in statements.closing:
+            rows = await self._select(session, statements.closing_jobs(table, names))
+            deleted += await delete(table, [row_id for (row_id,) in rows])
+        left = await self._select_from_all(statements, session, statements.any_left({*names, *nested}))
+        return Deletion(deleted, nested, is_complete=not any(is_left for (is_left,) in left))

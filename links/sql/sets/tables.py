@@ -1,0 +1,92 @@
+"""Finds and validates the tables of job sets."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from typing import Any, Final
+
+from links.errors import LinkRefused
+from links.sql.model.ddl import CLOSING_JOBS, LISTED_KIND, LISTED_NAME, MEMBERS, beside
+from links.sql.model.schema import Column, TableSchema
+from links.sql.model.session import Failure, Session, StatementFailed
+from links.sql.schemas.catalog import Catalog
+from links.sql.schemas.validate import CREATE_OWN_TABLE, Validator
+from links.sql.sets.statements import Listed, SetStatements
+from links.sql.table import Table, split_name
+
+# ruff: noqa: S608 -- identifiers are quoted
+
+_COLUMN_OF: Final = {MEMBERS: "member_of", CLOSING_JOBS: "unique_key"}
+"""For each kind of listed table, the column that has the names of sets."""
+
+
+async def read_statements(
+    catalog: Catalog[Any, Any], session: Session, listing_name: str, own: Collection[Listed]
+) -> SetStatements:
+    """Read the list of tables and their schemas, and build the statements for them and for the tables in `own`.
+
+    A listed table may have been dropped, or have lost its column, when its job was retired. It then has no members, and
+    is left out. Raises `LinkRefused` if a table may have members that this user cannot see. Cancellation: no effect.
+    """
+    subject = f"table {listing_name!r} for job sets"
+    listing = await Validator(session, catalog, subject).describe(listing_name, remedy=CREATE_OWN_TABLE)
+    await _check_visible(catalog, session, listing)
+    rows = (await session.execute(f"SELECT DISTINCT {LISTED_NAME}, {LISTED_KIND} FROM {listing.sql}", {})).rows
+    listed = sorted({*(Listed(name, kind) for name, kind in rows), *own})
+
+    schemas: dict[str, TableSchema[Column] | None] = {}
+    missing = defaultdict[str, set[str]](set)
+
+    async def with_column(name: str, column: str) -> list[TableSchema[Column]]:
+        """Return a table's schema in a list, or an empty list if there is no such table or column."""
+        if name not in schemas:
+            schemas[name] = await catalog.describe(session, name)
+        schema = schemas[name]
+        if schema is None or column not in schema:
+            await _check_absent(catalog, session, name, column)
+            missing[name].add(column)
+            return []
+        await _check_visible(catalog, session, schema)
+        return [schema]
+
+    members: list[TableSchema[Column]] = []
+    dead: list[TableSchema[Column]] = []
+    closing: list[TableSchema[Column]] = []
+    for each in listed:
+        name = beside(listing_name, each.name)
+        if each.kind == CLOSING_JOBS:
+            closing += await with_column(name, _COLUMN_OF[each.kind])
+        elif each.kind == MEMBERS:
+            members += await with_column(name, _COLUMN_OF[each.kind])
+            dead_name = catalog.ddl.dead_letter_name(Table.standard(name)) or ()
+            dead += await with_column(".".join(dead_name), _COLUMN_OF[each.kind])
+    return SetStatements(listing, listed, members, dead, closing, dict(missing))
+
+
+async def has_reappeared(catalog: Catalog[Any, Any], session: Session, statements: SetStatements) -> bool:
+    """Return whether a table or column that the statements leave out exists now. Cancellation: no effect."""
+    if not statements.missing:
+        return False
+    found = await catalog.column_names(session, [*statements.missing])
+    return any(column in statements.missing[table] for table, columns in found.items() for column in columns)
+
+
+async def _check_visible(catalog: Catalog[Any, Any], session: Session, schema: TableSchema[Column]) -> None:
+    if "SELECT" in await catalog.hidden_from(session, schema):
+        raise LinkRefused(
+            f"row-level security hides all rows of table {schema.name!r} from this user, so it cannot tell whether a "
+            "job set has ended; add a policy for SELECT"
+        )
+
+
+async def _check_absent(catalog: Catalog[Any, Any], session: Session, table: str, column: str) -> None:
+    """Raise `StatementFailed` if a column is missing from the catalog only because this user may not read it."""
+    if not catalog.hides_forbidden_tables:
+        return
+    name = catalog.ddl.qualified(split_name(table)).replace("%", "%%")
+    try:
+        await session.execute(f"SELECT {column} FROM {name} WHERE 1 = 0", {})
+    except StatementFailed as error:
+        if Failure.SCHEMA_CHANGED not in error.failure or Failure.DENIED in error.failure:
+            raise

@@ -1,0 +1,82 @@
+"""The decisions of job sets, which every transport and every way of publishing shares.
+
+A *job set* is a name. Its *members* are the messages that have this name in `member_of`, and its *closing job* is the
+message that has it as its unique key. Nothing is counted: a set has ended when no queue has a member of it.
+
+A closing job is *parked* by making it due in a hundred years, and *woken* by making it due now. Waking is only a hint.
+A worker checks the set again before each call of the handler, and parks the job again if a member is left.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from settlement.delivery import check_set_name
+from settlement.outcomes import PARKED
+
+PARKED_BEYOND: Final = PARKED.delay / 2
+"""A closing job counts as parked while it is due more than this many seconds from now."""
+_SHORTEST_BETWEEN_SWEEPS: Final = 1.0
+_LONGEST_BETWEEN_SWEEPS: Final = 10.0
+_SWEEP_PAUSE_FACTOR: Final = 50
+
+
+class SetRoles(NamedTuple):
+    """What the messages of a queue can be in job sets.
+
+    Attributes:
+        member: Whether they can be members.
+        closing: Whether they are closing jobs.
+    """
+
+    member: bool = False
+    closing: bool = False
+
+
+def check_publish(
+    job: str, roles: SetRoles, *, member_of: object, after: object, is_delayed: bool, unique_key: object
+) -> None:
+    """Raise `ValueError` unless a message of this job can be published with these options. None means not given."""
+    if member_of is not None:
+        check_set_name("member_of", member_of)
+        if not roles.member:
+            raise ValueError(
+                f"job {job!r} cannot be a member of a set, so nothing was written; declare it with "
+                "Job(…, member=True), and add the column member_of to its tables if they exist"
+            )
+    if after is None:
+        if roles.closing:
+            raise ValueError(
+                f"job {job!r} closes sets, so nothing was written; publish each of its messages with app.publish or "
+                "insert, and name its set with after=. To cancel one, use app.job_set(name).cancel()"
+            )
+        return
+
+    check_set_name("after", after)
+    if not roles.closing:
+        raise ValueError(
+            f"job {job!r} cannot close a set, so nothing was written; declare it with Job(…, closing=True), and add "
+            "the column unique_key to its tables if they exist"
+        )
+    if is_delayed or unique_key is not None:
+        raise ValueError(
+            f"job {job!r} runs when its set has ended, so it takes no delay, due or unique_key; nothing was written"
+        )
+    if after == member_of:
+        raise ValueError(
+            f"job {job!r} would wait for itself, because after= and member_of= both name set {after!r}; nothing was "
+            "written. Remove member_of, or name the outer set there"
+        )
+
+
+def second_closing_job(name: str, queue: str) -> str:
+    """Return the error text for a set that has a closing job in `queue`, and was to get another."""
+    return (
+        f"set {name!r} already has a closing job in {queue!r}, so this one was not written; give each set a name of "
+        "its own, and let one closing job publish whatever follows"
+    )
+
+
+def pause_after_sweep(duration: float) -> float:
+    """Return the seconds between a look at all the parked jobs, which has taken `duration`, and the next look."""
+    return min(max(duration * _SWEEP_PAUSE_FACTOR, _SHORTEST_BETWEEN_SWEEPS), _LONGEST_BETWEEN_SWEEPS)

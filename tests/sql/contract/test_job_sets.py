@@ -1,0 +1,329 @@
+"""What job sets need from each database. `tests/promises/test_job_sets.py` has what they do on every transport."""
+
+import threading
+from contextlib import AsyncExitStack
+
+import pytest
+import trio
+
+from actors import App, Job
+from actors.admin import Filter, SetProgress
+from links.errors import LinkRefused, PublishNotAccepted
+from links.set_store import in_sets
+from links.sql import SqlBroker, Table, insert, insert_many, transaction
+from settlement import DeadLetter
+from tests.support.own_tables import everywhere, on_servers
+from tests.support.sql_variants import record_calls
+from tests.support.waiting import until
+
+# ruff: noqa: S608 -- the tests' own names
+
+pytestmark = pytest.mark.slow
+
+PART = Job("part", int, member=True)
+OTHER = Job("other", int, member=True)
+CLOSE = Job("finish", str, closing=True)
+INNER = Job("inner_set", str, closing=True, member=True)
+
+
+def app_on(site, *jobs):
+    app = App(SqlBroker(site.url, poll_interval=0.02), grace=0)
+    app.add(*jobs)
+    return app
+
+
+def closer(site, *jobs):
+    """Return an app that handles only closing jobs, and the list of the sets that it has closed."""
+    app = app_on(site, *jobs)
+    closed = []
+
+    @app.handle(CLOSE)
+    async def close(delivery):
+        closed.append(delivery.after)
+
+    return app, closed
+
+
+async def create(site, *jobs):
+    for job in jobs:
+        await site.broker().create(job)
+
+
+async def swept(app, closed):
+    """Wait until the app has looked at every parked job, by closing a set without members."""
+    name = f"marker {trio.current_time()}"
+    await app.publish(CLOSE, "", after=name)
+    await until(lambda: name in closed)
+    closed.remove(name)
+
+
+@everywhere
+async def test_a_set_is_published_with_the_applications_transaction(site):
+    await create(site, PART, CLOSE)
+    app, closed = closer(site)
+    handled = []
+
+    @app.handle(PART, concurrency=3)
+    async def part(delivery):
+        handled.append((delivery.member_of, delivery.message, [*closed]))
+
+    with site.connection() as connection:
+        for name, end in (("rolled back", connection.rollback), ("album", connection.commit)):
+            insert_many(connection, PART, [1, 2], member_of=name)
+            insert(connection, PART, 3, member_of=name)
+            insert(connection, CLOSE, "", after=name)
+            end()
+
+    async with app.open():
+        await until(lambda: closed)
+
+    assert sorted(handled) == [("album", number, []) for number in (1, 2, 3)]
+    assert closed == ["album"]
+
+
+@everywhere
+async def test_a_second_closing_job_is_refused_and_leaves_the_transaction_usable(site):
+    await create(site, CLOSE, INNER)
+
+    with site.connection() as connection:
+        insert(connection, CLOSE, "first", after="album")
+        for job in (CLOSE, INNER):
+            with pytest.raises(PublishNotAccepted, match="set 'album' already has a closing job in 'finish'"):
+                insert(connection, job, "second", after="album")
+        connection.commit()
+
+    assert site.bodies("finish") == [b'"first"']
+    assert site.bodies("inner_set") == []
+
+
+@on_servers
+async def test_the_first_member_of_a_table_makes_no_other_publisher_wait(site):
+    await create(site, PART)
+
+    with site.connection() as first, site.connection() as second:
+        insert(first, PART, 1, member_of="a")
+        insert(second, PART, 2, member_of="b")
+        second.commit()
+
+    assert await app_on(site).job_set("b").progress() == SetProgress(waiting=1, failed=0)
+
+
+@everywhere
+async def test_a_worker_waits_for_a_kind_of_member_that_is_newer_than_itself(site):
+    app, closed = closer(site)
+
+    async with app.open(create=True):
+        await swept(app, closed)
+        await create(site, OTHER)
+        with site.connection() as connection:
+            insert(connection, OTHER, 1, member_of="album")
+            insert(connection, CLOSE, "", after="album")
+            connection.commit()
+        await app.jobs(CLOSE).run_now(Filter())
+        await swept(app, closed)
+        assert closed == []
+
+        site.run("DELETE FROM other")
+        await until(lambda: closed)
+
+
+@everywhere
+@pytest.mark.parametrize("checks", [250, pytest.param(2500, marks=pytest.mark.long)])
+async def test_a_member_that_keeps_moving_between_two_tables_is_never_missed(site, checks):
+    await create(site, PART, OTHER, CLOSE)
+    with site.connection() as connection:
+        insert(connection, PART, 0, member_of="album")
+        insert(connection, OTHER, 0, member_of="another")
+        insert(connection, CLOSE, "", after="album")
+        connection.commit()
+    stop = threading.Event()
+    moves = []
+
+    def move():
+        with site.connection() as connection:
+            while not stop.is_set():
+                for source, target in (("part", OTHER), ("other", PART)):
+                    insert(connection, target, 0, member_of="album")
+                    connection.cursor().execute(f"DELETE FROM {source} WHERE member_of = 'album'")
+                    connection.commit()
+                    moves.append(source)
+                stop.wait(0.001)  # SQLite would let nobody else write.
+
+    broker = site.broker()
+    store = in_sets(broker.job_queue(CLOSE.name, None, closing=True).source).store
+    async with broker.connect(), trio.open_nursery() as nursery:
+        nursery.start_soon(trio.to_thread.run_sync, move)
+        try:
+            await until(lambda: moves)
+            woken = [await store.wake(["album"]) for _ in range(checks)]
+        finally:
+            stop.set()
+
+    assert not any(woken)
+
+
+@everywhere
+async def test_a_retired_job_holds_up_no_set_until_its_table_is_back(site):
+    await create(site, OTHER)
+    with site.connection() as connection:
+        insert(connection, OTHER, 1, member_of="album")
+        connection.commit()
+    app, closed = closer(site)
+
+    async with app.open(create=True) as runtime:
+        await app.publish(CLOSE, "", after="album")
+        site.run("DROP TABLE other")
+        site.run("DROP TABLE dead_other")
+        await until(lambda: closed)
+
+        await create(site, OTHER)
+        with site.connection() as connection:
+            insert(connection, OTHER, 1, member_of="later")
+            insert(connection, CLOSE, "", after="later")
+            connection.commit()
+        await swept(app, closed)
+        assert closed == ["album"]
+        assert not runtime.health().degraded
+
+
+@everywhere
+async def test_cancelling_ends_members_that_multiply_in_their_transactions(site):
+    app, closed = closer(site, INNER)
+    calls = []
+
+    async def multiply(delivery):
+        calls.append(delivery.id)
+        async with transaction(delivery) as connection:
+            await insert(connection, PART, 0, member_of=delivery.member_of)
+            inner = f"{delivery.source} {delivery.id}"
+            await insert(connection, OTHER, 0, member_of=inner)
+            await insert(connection, INNER, "", after=inner, member_of=delivery.member_of)
+
+    concurrency = site.backend.choose(sqlite=1, postgres=3, mysql=3)
+    app.handle(PART, concurrency=concurrency)(multiply)
+    app.handle(OTHER, concurrency=concurrency)(multiply)
+
+    async with app.open(create=True):
+        await app.publish(PART, 0, member_of="album")
+        await app.publish(CLOSE, "", after="album")
+        await until(lambda: len(calls) > 30)
+        assert await app.job_set("album").cancel() > 2
+        await swept(app, closed)
+
+    assert [site.bodies(table) for table in ("part", "other", "inner_set", "finish")] == [[]] * 4
+    assert closed == []
+
+
+@everywhere
+async def test_names_are_compared_exactly(site):
+    names = ["a", "A", "a ", "é", "e", "%s", "'", "\\", "{a,b}", "NULL", "🙂" * 255]
+    app, closed = closer(site, PART)
+
+    async with app.open(create=True):
+        for name in names:
+            await app.publish(PART, 0, member_of=name)
+            await app.publish(CLOSE, "", after=name)
+        for name in names:
+            assert await app.job_set(name).progress() == SetProgress(waiting=1, failed=0)
+            assert await app.job_set(name).cancel() == 2
+
+    assert closed == []
+
+
+@everywhere
+async def test_a_member_wakes_its_set_without_a_sweep_or_knowing_the_closing_job(site, monkeypatch):
+    monkeypatch.setattr("actors.supervision.set_waker.pause_after_sweep", lambda _: 3600)
+    await create(site, PART, CLOSE)
+    with site.connection() as connection:
+        for name in ("acked", "dead"):
+            insert(connection, PART, len(name), member_of=name)
+            insert(connection, CLOSE, "", after=name)
+        insert(connection, CLOSE, "", after="empty")
+        connection.commit()
+    closing, closed = closer(site)
+    members = app_on(site)
+
+    @members.handle(PART)
+    async def part(delivery):
+        return DeadLetter() if delivery.member_of == "dead" else None
+
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(closing.open())
+        await until(lambda: closed)  # Its only sweep has ended.
+        await stack.enter_async_context(members.open())
+        await until(lambda: len(closed) == 3)
+
+
+@everywhere
+async def test_open_sets_are_neither_claimed_nor_written_by_an_idle_worker(site, monkeypatch):
+    await create(site, PART, CLOSE)
+    with site.connection() as connection:
+        for number in range(20):
+            insert(connection, PART, number, member_of=str(number))
+            insert(connection, CLOSE, "", after=str(number))
+        connection.commit()
+    before = site.run("SELECT id, due, attempt FROM finish ORDER BY id")
+    monkeypatch.setattr("actors.supervision.set_waker.pause_after_sweep", lambda _: 0)
+    sweeps = record_calls(
+        monkeypatch, type(in_sets(site.broker().job_queue("x", None, closing=True).source).store), "wake"
+    )
+    app, _ = closer(site)
+
+    async with app.open() as runtime:
+        await until(lambda: len(sweeps) > 2)
+
+    assert runtime.ledger("finish").received == 0
+    assert site.run("SELECT id, due, attempt FROM finish ORDER BY id") == before
+
+
+@everywhere
+async def test_an_existing_job_becomes_a_member_with_the_statements_of_its_refusal(site, caplog):
+    await site.create(Table.standard("part"))
+    await create(site, CLOSE)
+    app, closed = closer(site)
+    app.handle(PART)(lambda _: None)
+    with pytest.raises(LinkRefused, match="no column 'member_of' for job sets; run: ") as refusal:
+        async with app.open():
+            pass
+
+    for statement in str(refusal.value).partition("run: ")[2].split(";")[:-1]:
+        site.run(statement)
+    caplog.clear()
+
+    async with app.open():
+        await app.publish(PART, 1, member_of="album")
+        await app.publish(CLOSE, "", after="album")
+        await until(lambda: closed)
+    assert [record.message for record in caplog.records if record.levelname != "INFO"] == []
+
+
+@on_servers
+async def test_a_column_that_compares_names_differently_is_refused(site):
+    await site.create(Table.standard("part"))
+    await create(site, CLOSE)
+    for table in ("part", "dead_part"):
+        site.run(f"ALTER TABLE {table} ADD member_of varchar(255)")
+    app = app_on(site)
+    app.handle(PART)(lambda _: None)
+
+    with pytest.raises(LinkRefused, match=r"column 'member_of' \(member_of\) .* declare it"):
+        async with app.open():
+            pass
+
+
+@everywhere
+async def test_a_missing_list_of_tables_is_reported_before_anything_is_written(site):
+    await create(site, PART, CLOSE)
+    site.run("DROP TABLE job_set_tables")
+    app, _ = closer(site, PART)
+
+    with pytest.raises(LinkRefused, match=r"'job_set_tables' for job sets: there is no such table; create it"):
+        async with app.open():
+            pass
+    async with app.open(consume=False):
+        with pytest.raises(PublishNotAccepted, match="INSERT on table 'job_set_tables'"):
+            await app.publish(PART, 1, member_of="album")
+    assert site.bodies("part") == []
+
+    async with app.open(create=True):
+        await app.publish(PART, 1, member_of="album")
