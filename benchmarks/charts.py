@@ -6,7 +6,7 @@ import matplotlib as mpl
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.page import CHART, DIAGNOSTICS, PAGE, README, RESULTS, fingerprint, number, panels, render
+from benchmarks.page import CHART, PAGES, RESULTS, fingerprint, number, panels, render
 from benchmarks.result import RATE, Result, load
 
 STYLE = {"font.size": 9, "svg.hashsalt": "trio-settlement"}
@@ -50,7 +50,7 @@ def main() -> None:
     CHART.parent.mkdir(exist_ok=True)
     mpl.rcParams.update(STYLE)
     draw(results).savefig(CHART, metadata={"Date": None, "Identifier": fingerprint(results)})
-    for path in (PAGE, DIAGNOSTICS, README):
+    for path in PAGES:
         path.write_text(render(path.read_text(encoding="utf-8"), results), encoding="utf-8")
 
 

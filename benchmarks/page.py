@@ -14,8 +14,11 @@ from benchmarks.result import CPU, RATE, Result
 
 RESULTS: Final = Path(__file__).with_name("results.json")
 PAGE: Final = Path(__file__).parents[1] / "docs" / "performance.md"
+COMPARISONS: Final = RESULTS.with_name("comparisons.md")
 DIAGNOSTICS: Final = RESULTS.with_name("diagnostics.md")
 README: Final = RESULTS.with_name("README.md")
+PAGES: Final = (PAGE, COMPARISONS, DIAGNOSTICS, README)
+"""The files that have generated blocks."""
 CHART: Final = PAGE.with_name("charts") / "performance.svg"
 
 SUMMARY: Final = {

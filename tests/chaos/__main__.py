@@ -1,6 +1,7 @@
 """Run two workers and a publisher against a real server under faults, and check the library's promises.
 
-The exit status is 1 if a check misses or a fault was left out for lack of time. docs/fault-lab.md has the method.
+The exit status is 1 if a check misses or a fault was left out for lack of time.
+tests/chaos/README.md has the method.
 """
 
 import argparse

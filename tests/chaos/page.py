@@ -1,4 +1,4 @@
-"""Generate the figures of docs/fault-lab.md from the recorded results, and the summary that a run prints."""
+"""Generate the figures of docs/fault-lab.md and of this folder's README, and the summary that a run prints."""
 
 import re
 
@@ -7,6 +7,8 @@ from tests.chaos.faults import FAULTS
 from tests.support.programs import ROOT
 
 PAGE = ROOT / "docs" / "fault-lab.md"
+README = ROOT / "tests" / "chaos" / "README.md"
+PAGES = (PAGE, README)
 TITLES = {
     "postgres": "PostgreSQL",
     "mysql": "MySQL",
@@ -184,4 +186,5 @@ def _soak(rows):
 
 
 if __name__ == "__main__":
-    PAGE.write_text(render(PAGE.read_text(encoding="utf-8"), results.load()), encoding="utf-8")
+    for path in PAGES:
+        path.write_text(render(path.read_text(encoding="utf-8"), results.load()), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The recorded results, and the page that shows them."""
+"""The recorded results, and the pages that show them."""
 
 import re
 
@@ -9,7 +9,7 @@ from tests.chaos import page, results
 from tests.chaos.checker import Cell, Miss
 from tests.chaos.configurations import of_server
 
-TEXT = page.PAGE.read_text(encoding="utf-8")
+TEXT = "".join(path.read_text(encoding="utf-8") for path in page.PAGES)
 RUN = {"server": "postgres", "version": "18", "seed": 1, "commit": "abc", "date": "2030-01-01", "load": 0.5}
 SOUND = Cell("lease", "reset", 10, 0, 0, 0, 1, 0, 2.0, None, held=True, misses=())
 SKIPPED = RUN | {"fault": "reset", "skipped": "not run", "reason": "No time."}
@@ -20,12 +20,12 @@ def row(**changes):
 
 
 @pytest.mark.slow
-def test_the_page_matches_the_results():
+def test_the_pages_match_the_results():
     assert page.render(TEXT, results.load()) == TEXT, "run tests/chaos/report"
 
 
-def test_the_page_explains_every_fault():
-    method = TEXT.partition("<!-- generated")[0]
+def test_the_readme_explains_every_fault():
+    method = page.README.read_text(encoding="utf-8").partition("<!-- generated")[0]
     assert [name for name in map(page.row_name, page.FAULTS) if f"`{name}`" not in method] == []
 
 

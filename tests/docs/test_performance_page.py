@@ -1,4 +1,4 @@
-"""docs/performance.md shows the recorded results, and the benchmark runner records them correctly."""
+"""docs/performance.md and the pages in benchmarks/ show the recorded results, and the runner records them correctly."""
 
 import json
 import re
@@ -21,7 +21,7 @@ RESULTS = load(page.RESULTS)
 TEXT = page.PAGE.read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("path", [page.PAGE, page.DIAGNOSTICS, page.README], ids=lambda path: path.name)
+@pytest.mark.parametrize("path", page.PAGES, ids=lambda path: path.name)
 def test_tables_match_the_results(path):
     text = path.read_text(encoding="utf-8")
     assert page.render(text, RESULTS) == text, "run benchmarks/report"
@@ -53,7 +53,7 @@ def test_one_worker_handles_thousands_of_jobs_a_second():
 
 
 def test_every_result_has_exactly_one_row():
-    text = TEXT + page.DIAGNOSTICS.read_text(encoding="utf-8")
+    text = "".join(path.read_text(encoding="utf-8") for path in page.PAGES)
     assert [each.case for each in RESULTS if text.count(f"| `{each.case}` | {each.peer_name} |") != 1] == []
 
 
@@ -75,8 +75,11 @@ def test_a_panel_compares_its_peers_with_the_same_rounds_of_ours():
         assert len({tuple(each.rounds["ours"]) for each in results}) == 1, f"record the cases of {title!r} together"
 
 
-def test_the_page_points_to_every_missed_target():
-    assert "`benchmarks/README.md`" in TEXT
+def test_the_page_names_every_other_page_with_results():
+    assert [path.name for path in page.PAGES if path != page.PAGE and f"`benchmarks/{path.name}`" not in TEXT] == []
+
+
+def test_every_missed_target_is_listed():
     listed = page.README.read_text(encoding="utf-8").partition("## Missed targets")[2]
     assert [each.case for each in RESULTS if targets.missed(each) and f"| `{each.case}` |" not in listed] == []
 
