@@ -16,13 +16,13 @@ def succeed(folder, *arguments):
 
 
 @contextmanager
-def running(folder, *arguments, **options):
+def running(folder, *arguments, log="log", **options):
     """Yield a Python process whose standard error goes to the file `log`. Kill it at the end if it still runs."""
     command, environment = [sys.executable, *arguments], {**os.environ, "PYTHONPATH": str(ROOT)}
     with (
-        (folder / "log").open("w") as log,
+        (folder / log).open("w") as errors,
         subprocess.Popen(
-            command, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=log, text=True, **options
+            command, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=errors, text=True, **options
         ) as process,
     ):
         try:

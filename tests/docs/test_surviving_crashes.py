@@ -31,13 +31,16 @@ def returning_its_app(program):
 def modules_of_pages():
     ship, ship_all, *_ = Page("transactions").blocks("python")
     tracked, with_orm, *_ = Page("inbox").blocks("python")
-    exports, *_ = Page("long-jobs").blocks("python")
+    slices, exports, in_threads, on_asyncio, _ = Page("long-jobs").blocks("python")
     [pinging] = [block for block in Page("jobs-and-apps").blocks("python") if "give_up" in block]
     return {
         "shipping": returning_its_app(ship) + ship_all,
         "billing": returning_its_app(tracked) + with_orm,
         "relaying": returning_its_app(Page("outbox").blocks("python")[0]),
+        "slices": slices,
         "exports": exports,
+        "exports_in_threads": in_threads,
+        "exports_on_asyncio": in_threads.partition("URL = ")[0] + on_asyncio,
         "syncing": Page("limits").blocks("python")[0],
         "postings": Page("ordering").blocks("python")[0].removesuffix("trio.run(main)\n"),
         "orders": Page("tutorial").blocks("python")[0],

@@ -10,6 +10,8 @@ from pathlib import Path
 import billing
 import consumer
 import exports
+import exports_in_threads
+import exports_on_asyncio
 import httpx  # noqa: ASYNC127 -- the client that the tests lock
 import orders
 import pinging
@@ -157,8 +159,30 @@ async def test_export(crash, export, postgres_broker, postgres_connection, monke
 
     monkeypatch.setattr(exports, "write_page", write_page)
     async with exports.app.testing(crash=crash, broker=postgres_broker) as test:
-        await exports.app.publish(exports.RUN_EXPORT, export)
+        await exports.app.publish(exports.RUN_EXPORT, exports.Slice(export, 1))
         await test.finished()
+    assert without_repeats(written) == [1, 2]
+    assert rows(postgres_connection, "SELECT state, done FROM exports") == [("finished", 2)]
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("module", [exports_in_threads, exports_on_asyncio], ids=["def", "asyncio"])
+def test_export_on_its_own_connection(
+    *, crash, module, export, postgres_broker, postgres_schema, postgres_connection, monkeypatch
+):
+    written = []
+
+    def write_page(_export_id, page):
+        written.append(page)
+
+    async def write_page_on_asyncio(_export_id, page):
+        written.append(page)
+
+    monkeypatch.setattr(module, "URL", postgres_schema)
+    monkeypatch.setattr(module, "write_page", write_page if module is exports_in_threads else write_page_on_asyncio)
+    with module.app.testing(crash=crash, broker=postgres_broker) as test:
+        insert(postgres_connection, module.RUN_EXPORT, module.Slice(export, 1))
+        test.finished()
     assert without_repeats(written) == [1, 2]
     assert rows(postgres_connection, "SELECT state, done FROM exports") == [("finished", 2)]
 
@@ -171,7 +195,7 @@ async def test_failing_export(crash, export, postgres_broker, postgres_connectio
 
     monkeypatch.setattr(exports, "write_page", write_page)
     async with exports.app.testing(crash=crash, broker=postgres_broker) as test:
-        await exports.app.publish(exports.RUN_EXPORT, export)
+        await exports.app.publish(exports.RUN_EXPORT, exports.Slice(export, 1))
         await test.finished()
     assert rows(postgres_connection, "SELECT state, done FROM exports") == [("failed", 0)]
 
