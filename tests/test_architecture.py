@@ -14,7 +14,7 @@ from tests.support.source_code import PATHS, for_each, imports_and_docstrings, n
 pytestmark = pytest.mark.slow
 
 SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors", "links.job", "links.runtime", "links.waiting"}
-SHARED |= {"links.key_use", "links.limit_store"}
+SHARED |= {"links.key_use", "links.limit_store", "links.set_store"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "actors.portal.asyncio_portal": SHARED | {"actors", "asyncio"},
     "actors.portal.handler_tasks": SHARED | {"actors", "asyncio"},
@@ -36,8 +36,9 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "links.replacing": {"attrs"},
     "links.key_use": {"settlement"},
     "links.limit_store": {"trio", "settlement", "links.abc"},
+    "links.set_store": {"attrs", "settlement", "links.abc"},
     "links.waiting": {"attrs", "settlement"},
-    "links.job": {"links.typed_json", "links.abc", "links.sql.jobs.place_of"},
+    "links.job": {"settlement", "links.typed_json", "links.abc", "links.sql.jobs.place_of"},
     "links.testing.pytest_plugin": {
         "pytest",
         "psycopg",

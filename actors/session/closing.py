@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, TypeAlias, cast
 
 from actors.reporting.recorder import LedgerRecorder
+from actors.supervision.set_waker import FOLLOWING_SETS
 from links.abc import Source
 from links.errors import LinkError
 from links.set_store import in_sets
@@ -15,8 +16,6 @@ from settlement.outcomes import PARKED, WAITED
 __all__ = ["when_set_has_ended"]
 
 Handler: TypeAlias = Callable[[Any], Awaitable[object]]
-CHECKING_SETS: Final = "checking job sets"
-"""The name under which health reports that a worker cannot tell whether a set has ended."""
 
 
 def when_set_has_ended(handler: Handler, source: Source[Any], recorder: LedgerRecorder) -> Handler:
@@ -40,9 +39,9 @@ def when_set_has_ended(handler: Handler, source: Source[Any], recorder: LedgerRe
         try:
             may_close = await store.may_close(source, closing)
         except LinkError as error:
-            recorder.degrade(CHECKING_SETS, f"{error}; closing jobs wait meanwhile, and use no attempt", recorder)
+            recorder.degrade(FOLLOWING_SETS, f"{error}; closing jobs wait meanwhile, and use no attempt", recorder)
             return WAITED
-        recorder.recover(CHECKING_SETS)
+        recorder.recover(FOLLOWING_SETS)
         if may_close:
             return await handler(argument)
         if isinstance(argument, Delivery):

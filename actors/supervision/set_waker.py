@@ -2,7 +2,7 @@
 
 One waker serves all the subscriptions of a runtime whose sets are in one store. Its mailbox holds the names of the sets
 of which a member has ended here, and it looks at those at once. If the runtime handles closing jobs, the waker also
-*sweeps*: it looks at every parked job about once a second. That finds the sets that have no members at all, and those
+*sweeps*: it looks at every parked job every few seconds. That finds the sets that have no members at all, and those
 whose last member was removed by an operator, an older release or a worker that has died since.
 
 Restart rule: after a failure, the waker degrades its subscriptions and tries again, without a limit. Cancellation: the
@@ -24,7 +24,7 @@ from links.set_store import SetStore, in_sets
 from settlement.ledger import FinalStatus
 from settlement.sets import pause_after_sweep
 
-__all__ = ["SetWaker", "wakers_of"]
+__all__ = ["FOLLOWING_SETS", "SetWaker", "wakers_of"]
 
 SPACING: Final = 0.1
 """The least seconds between two looks, so that the members that end meanwhile share one statement."""
@@ -33,7 +33,11 @@ SLOW: Final = 10.0
 _AFTER_FAILURE: Final = 1.0
 _MOST_NAMES: Final = 1000
 """How many names the mailbox holds. If more sets need a look, a sweep replaces it."""
-_OPERATION: Final = "waking closing jobs"
+FOLLOWING_SETS: Final = "following job sets"
+"""The name under which health reports that a worker cannot tell which sets have ended.
+
+The check before a closing job's call uses it too, so that a sweep ends that report even if no further call follows.
+"""
 _STILL_IN_QUEUE: Final = frozenset({FinalStatus.RETRIED, FinalStatus.DELAYED, FinalStatus.UNSETTLED})
 
 
@@ -88,7 +92,7 @@ class SetWaker:
                 pause = _AFTER_FAILURE
             else:
                 for recorder in self._recorders:
-                    recorder.recover(_OPERATION)
+                    recorder.recover(FOLLOWING_SETS)
                 pause = SPACING
             await trio.sleep(pause)
 
@@ -121,7 +125,7 @@ class SetWaker:
     def _degrade(self, cause: object) -> None:
         for recorder in self._recorders:
             recorder.degrade(
-                _OPERATION, f"{cause}; meanwhile, closing jobs may wait although their sets have ended", self
+                FOLLOWING_SETS, f"{cause}; meanwhile, closing jobs may wait although their sets have ended", self
             )
 
 

@@ -52,6 +52,7 @@ class Encoded(OutgoingMessage):
         original: Not used for encoding.
         durable: As in `OutgoingMessage`.
         priority: Must be None.
+        member_of: Must be None.
     """
 
 

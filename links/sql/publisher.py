@@ -429,7 +429,7 @@ class SqlPublisher(SchedulingPublisher):
 
     async def _insert(self, messages: Sequence[NewMessage], *, returning: bool = False) -> Insert:
         self._check(messages)
-        if self.table.member_of is not None:
+        if self._has_members(messages):
             await self.list_for_sets()
         writer = self.database.writer(self.table)
         return await self._run(Insert(writer, self.group, messages, returning=returning))
@@ -438,12 +438,15 @@ class SqlPublisher(SchedulingPublisher):
         check_unique_key(unique_key)
         check_table_for(self.table, action)
         self._check([new])
-        if self.table.member_of is not None:
+        if self._has_members([new]):
             await self.list_for_sets()
         writer = self.database.writer(self.table)
         insert = keyed_writes.KeyedInsert(writer, self.group, new, unique_key, action, ahead=ahead)
         await self._run(insert)
         return insert.inserted
+
+    def _has_members(self, messages: Sequence[NewMessage]) -> bool:
+        return self.table.member_of is not None and any(new.message.member_of is not None for new in messages)
 
     def _check(self, messages: Sequence[NewMessage]) -> None:
         for number, new in enumerate(messages, 1):

@@ -323,8 +323,8 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
 
         Statistics may call a table empty, or say that most rows match. Either makes a sequential scan look cheap.
         """
-        settings = (f"SET LOCAL {name} = off" for name in ("enable_seqscan", "enable_bitmapscan", "jit"))
-        *_, result = await session.batch(*settings, query)
+        settings = (f"set_config('{name}', 'off', true)" for name in ("enable_seqscan", "enable_bitmapscan", "jit"))
+        _, result = await session.batch(f"SELECT {', '.join(settings)}", query)
         return result
 
     async def kind_of(self, session: PostgresSession, name: str) -> str | None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
@@ -23,6 +25,8 @@ from settlement.delivery import Delivery
 T = TypeVar("T")
 _TRIES: Final = 10
 """How often an operation is tried if the tables keep changing. Each newly listed table costs one try at most."""
+_BETWEEN_LOOKS_FOR_MISSING: Final = 10.0
+"""The seconds for which waking, which is only a hint, assumes that a dropped table has not been created again."""
 
 
 class _Outdated(Exception):
@@ -54,6 +58,7 @@ class SqlSetStore(SetStore):
         """The tables that this process consumes. They count even if someone deletes them from the list."""
         self._cached: tuple[object, SetStatements] | None = None
         """The latest statements, with the connections on which they were read. Later ones may reach another server."""
+        self._next_look_for_missing = -math.inf
 
     async def _call(
         self, function: Callable[[SetStatements, Session], Awaitable[T]], doing: str, *, idempotent: bool = True
@@ -144,6 +149,10 @@ class SqlSetStore(SetStore):
         self, names: Collection[str] | None, statements: SetStatements, session: Session
     ) -> dict[str, list[str]]:
         """Return the names of the sets that have ended, by the table in which their closing jobs are parked."""
+        if statements.missing and time.monotonic() >= self._next_look_for_missing:
+            self._next_look_for_missing = time.monotonic() + _BETWEEN_LOOKS_FOR_MISSING
+            if await has_reappeared(self._database.dialect.catalog, session, statements):
+                raise _Outdated
         found = defaultdict[str, list[str]](list)
         for position, name in await self._select(session, statements.ended(names)):
             if position == LIST_HAS_GROWN:

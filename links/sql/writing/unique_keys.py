@@ -53,6 +53,11 @@ def check_table_for(table: Table[Any], action: KeyAction) -> None:
             f"table {table.name!r} has no writable unique_key column, so nothing was written; add one with a unique "
             "index and name it in the definition, as Table.standard(name, unique_key=True) does"
         )
+    if table.closing and action in (KeyAction.REPLACE, KeyAction.REPLACE_KEEPING_DUE):
+        raise PublishNotAccepted(
+            f"the rows of table {table.name!r} close job sets, so none can be replaced, and nothing was written; "
+            "cancel the set, or give the new one another name"
+        )
     if action is not KeyAction.KEEP and table.locked_until is None:
         raise PublishNotAccepted(
             f"table {table.name!r} has no locked_until column, which {action.value} needs to tell whether a row is in "

@@ -2,6 +2,7 @@
 
 import threading
 from contextlib import AsyncExitStack
+from functools import partial
 
 import pytest
 import trio
@@ -11,6 +12,7 @@ from actors.admin import Filter, SetProgress
 from links.errors import LinkRefused, PublishNotAccepted
 from links.set_store import in_sets
 from links.sql import SqlBroker, Table, insert, insert_many, transaction
+from links.sql.sets.store import SqlSetStore
 from settlement import DeadLetter
 from tests.support.own_tables import everywhere, on_servers
 from tests.support.sql_variants import record_calls
@@ -24,6 +26,11 @@ PART = Job("part", int, member=True)
 OTHER = Job("other", int, member=True)
 CLOSE = Job("finish", str, closing=True)
 INNER = Job("inner_set", str, closing=True, member=True)
+
+
+@pytest.fixture(autouse=True)
+def frequent_sweeps(monkeypatch):
+    monkeypatch.setattr("actors.supervision.set_waker.pause_after_sweep", lambda _: 0)
 
 
 def app_on(site, *jobs):
@@ -187,6 +194,24 @@ async def test_a_retired_job_holds_up_no_set_until_its_table_is_back(site):
 
 
 @everywhere
+async def test_closing_jobs_are_woken_in_a_table_that_was_dropped_and_made_again(site, monkeypatch):
+    monkeypatch.setattr("links.sql.sets.store._BETWEEN_LOOKS_FOR_MISSING", 0)
+    await create(site, INNER)
+    with site.connection() as connection:
+        insert(connection, INNER, "", after="gone")
+        connection.commit()
+    site.run("DROP TABLE inner_set")
+    app, _ = closer(site)
+
+    async with app.open(create=True):
+        await create(site, INNER)
+        with site.connection() as connection:
+            insert(connection, INNER, "", after="album")
+            connection.commit()
+        await until(partial(app.jobs(INNER).list, Filter(state="ready")))
+
+
+@everywhere
 async def test_cancelling_ends_members_that_multiply_in_their_transactions(site):
     app, closed = closer(site, INNER)
     calls = []
@@ -263,10 +288,7 @@ async def test_open_sets_are_neither_claimed_nor_written_by_an_idle_worker(site,
             insert(connection, CLOSE, "", after=str(number))
         connection.commit()
     before = site.run("SELECT id, due, attempt FROM finish ORDER BY id")
-    monkeypatch.setattr("actors.supervision.set_waker.pause_after_sweep", lambda _: 0)
-    sweeps = record_calls(
-        monkeypatch, type(in_sets(site.broker().job_queue("x", None, closing=True).source).store), "wake"
-    )
+    sweeps = record_calls(monkeypatch, SqlSetStore, "wake")
     app, _ = closer(site)
 
     async with app.open() as runtime:
