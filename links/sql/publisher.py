@@ -20,10 +20,10 @@ from links.sql.consuming.handler_transactions import ClaimHandle, handle_of
 from links.sql.database import Database
 from links.sql.model.codec import name_of
 from links.sql.model.ddl import set_listing_of
-from links.sql.model.session import Session
+from links.sql.model.session import Parameters, Result, Session
 from links.sql.model.timing import TIMING
 from links.sql.schemas.prepared import EveryRowFails
-from links.sql.table import Table
+from links.sql.table import Table, takes_part_in_sets
 from links.sql.writing import keyed_writes, ticks
 from links.sql.writing.publish import Insert, NewMessage
 from links.sql.writing.set_listing import needs_set_listing
@@ -426,6 +426,24 @@ class SqlPublisher(SchedulingPublisher):
             await self.database.call(self.database.writer(self.table).dry_run, "INSERT", table=self.table.name)
         except (PublishNotAccepted, OperationFailed) as error:
             raise LinkRefused(str(error)) from error.__cause__
+        if takes_part_in_sets(self.table):
+            await self._check_set_listing()
+
+    async def _check_set_listing(self) -> None:
+        """Raise `LinkRefused` if `list_for_sets` would fail. Cancellation: no effect."""
+        dialect = self.database.dialect
+
+        async def rehearse(session: Session) -> None:
+            async def explain(sql: str, parameters: Parameters) -> Result:
+                await dialect.catalog.dry_run(session, sql, parameters, custom=True)
+                return Result([], 0)
+
+            await dialect.inserter.set_listing(self.table, "pyformat", explain).add()
+
+        try:
+            await self.database.call(rehearse, "INSERT", table=set_listing_of(self.table.name))
+        except OperationFailed as error:
+            raise LinkRefused(f"{error}. {needs_set_listing(self.table)}") from error.__cause__
 
     async def _insert(self, messages: Sequence[NewMessage], *, returning: bool = False) -> Insert:
         self._check(messages)

@@ -58,12 +58,12 @@ def creations(database: Database, known: Sequence[Table[Any]], queue: Any, polic
         return [_TableCreation(database.broker, "table", table.name, run, sql, expected={table.name: ()})]
     if isinstance(queue, SqlPublisher):
         owner = next((each for each in known if comes_with(each, queue.table.name)), queue.table)
-        return [_queue(database, owner)]
+        return [_queue(database, owner), *_for_sets(database, owner)]
     if not isinstance(queue, SqlQueue):
         return []
 
     table = cast("Table[Any]", table)
-    found = [_queue(database, table, known)]
+    found = [_queue(database, table, known), *_for_sets(database, table)]
     to = policy.dead_letter_name if policy and moves_dead_letters(table, policy, queue.custom_events) else None
     if to is None or comes_with(table, to):
         return found
@@ -78,11 +78,18 @@ def creations(database: Database, known: Sequence[Table[Any]], queue: Any, polic
 
 
 def own_table_creation(database: Database, layout: Layout) -> Creation:
-    """Return the `Creation` of a table of pauses or limits."""
+    """Return the `Creation` of a table of pauses or limits, or of the list of job sets' tables."""
     name = ".".join(layout.name)
     run = partial(create_own_table, database.dialect, layout)
     sql = script(database.dialect.catalog.ddl.statements(layout))
     return _TableCreation(database.broker, "table", name, run, sql, expected={name: ()})
+
+
+def _for_sets(database: Database, table: Table[Any]) -> list[Creation]:
+    """Return the `Creation` that a table shares with all others in job sets, if it takes part in them."""
+    if not takes_part_in_sets(table):
+        return []
+    return [own_table_creation(database, database.dialect.catalog.ddl.set_listing_layout(set_listing_of(table.name)))]
 
 
 def _queue(database: Database, table: Table[Any], others: Sequence[Table[Any]] = ()) -> Creation:
@@ -91,11 +98,14 @@ def _queue(database: Database, table: Table[Any], others: Sequence[Table[Any]] =
     # A table that receives dead letters gets no unique index, because they can repeat a unique key.
     unique = database.identify(table.name, None) not in database.moved_to
     run = partial(create_tables, unique=unique, others=others) if table.payload else require_table
-    sql = script(dialect.catalog.ddl.queue(table, unique=unique, others=others))
+    ddl = dialect.catalog.ddl
+    statements = ddl.queue_alone(table, unique=unique, others=others)
+    dead = ddl.dead_letter_name(table)
+    if dead:
+        statements += ddl.dead_letters(table, dead)
+    sql = script(statements)
     expected: dict[str, Collection[str]] = {table.name: ()}
-    if table.payload and (dead := dialect.catalog.ddl.dead_letter_name(table)):
+    if table.payload and dead:
         # A table that lacks some of the columns may be an unrelated one, which `create_tables` refuses.
         expected = {table.name: table.roles.values(), ".".join(dead): ()}
-    if takes_part_in_sets(table):
-        expected[set_listing_of(table.name)] = ()
     return _TableCreation(database.broker, "table", table.name, partial(run, dialect, table), sql, expected=expected)

@@ -10,11 +10,13 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from links.abc import Source
-from links.errors import LinkRefused, OperationFailed
+from links.errors import LinkError, LinkRefused, OperationFailed
 from links.set_store import Deletion, SetProgress, SetStore
+from links.sql.connections.submissions import Call
 from links.sql.database import Database
 from links.sql.model.codec import name_of
 from links.sql.model.ddl import CLOSING_JOBS, MEMBERS, beside, set_listing_of
+from links.sql.model.operation import Lane, Merged
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Query, Session, StatementFailed
 from links.sql.sets.statements import AT_ONCE, LIST_HAS_GROWN, Listed, SetStatements
@@ -31,6 +33,33 @@ _BETWEEN_LOOKS_FOR_MISSING: Final = 10.0
 
 class _Outdated(Exception):
     """The statements have left out a table that takes part in sets, so their answer does not count."""
+
+
+class _Check(Call[bool]):
+    """The operation of `may_close`. Jobs are often woken together, so the checks that are waiting share a statement.
+
+    `read` returns the ids of the closing jobs whose sets have ended, given the names of some sets.
+    """
+
+    def __init__(
+        self, read: Callable[[Collection[str], Session], Awaitable[set[str]]], deliveries: Sequence[Delivery[Any]]
+    ) -> None:
+        super().__init__(self._alone, idempotent=True)
+        self._read = read
+        self.names = {each.after for each in deliveries if each.after is not None}
+        self.ids = {each.id for each in deliveries}
+
+    async def _alone(self, session: Session) -> bool:
+        return self.ids <= await self._read(self.names, session)
+
+    async def run_merged(self, session: Session, operations: Sequence[_Check]) -> Merged:
+        try:
+            ended = await self._read({name for each in operations for name in each.names}, session)
+        except (StatementFailed, LinkError):
+            return Merged()  # Each then runs alone, and gets the error.
+        for each in operations:
+            each.result = each.ids <= ended
+        return Merged(operations)
 
 
 def set_store(database: Database, table: str) -> SqlSetStore:
@@ -64,19 +93,20 @@ class SqlSetStore(SetStore):
         self, function: Callable[[SetStatements, Session], Awaitable[T]], doing: str, *, idempotent: bool = True
     ) -> T:
         """Run a function with current statements. It raises `_Outdated` if it finds that they are not."""
+        return await self._database.call(
+            partial(self._run, function), doing, idempotent=idempotent, table=self._listing
+        )
 
-        async def call(session: Session) -> T:
-            try:
-                return await self._with_statements(function, session)
-            except StatementFailed as error:
-                if Failure.DENIED not in error.failure:
-                    raise
-                raise LinkRefused(
-                    f"{error}; grant this user SELECT on {self._listing!r}, on the tables that it lists and on their "
-                    "dead letters, UPDATE on those of closing jobs, and DELETE on those whose sets it cancels"
-                ) from error.__cause__
-
-        return await self._database.call(call, doing, idempotent=idempotent, table=self._listing)
+    async def _run(self, function: Callable[[SetStatements, Session], Awaitable[T]], session: Session) -> T:
+        try:
+            return await self._with_statements(function, session)
+        except StatementFailed as error:
+            if Failure.DENIED not in error.failure:
+                raise
+            raise LinkRefused(
+                f"{error}; grant this user SELECT on {self._listing!r}, on the tables that it lists and on their dead "
+                "letters, UPDATE on those of closing jobs, and DELETE on those whose sets it cancels"
+            ) from error.__cause__
 
     async def _with_statements(self, function: Callable[[SetStatements, Session], Awaitable[T]], session: Session) -> T:
         for _ in range(_TRIES):
@@ -126,17 +156,22 @@ class SqlSetStore(SetStore):
 
     async def may_close(self, source: Source[Any], deliveries: Sequence[Delivery[Any]]) -> bool:
         table = beside(self._listing, split_name(source.name)[-1])
-        names = {each.after for each in deliveries if each.after is not None}
 
-        async def look(statements: SetStatements, session: Session) -> bool:
-            closing = next((each for each in statements.closing if each.name == table), None)
-            if closing is None:
-                raise _Outdated
-            rows = await self._select_from_all(statements, session, statements.check(closing, names))
-            ended = {name_of(row_id) for row_id, has_ended in rows if has_ended}
-            return all(each.id in ended for each in deliveries)
+        async def read(names: Collection[str], session: Session) -> set[str]:
+            return await self._run(partial(self._ids_of_ended, table, names), session)
 
-        return await self._call(look, "cannot tell whether a job set has ended")
+        lane = Lane(self._listing, max_connections=2, merge_keys=((self, table),), may_only_read=True)
+        return await self._database.result_of(_Check(read, deliveries), lane, "cannot tell whether a job set has ended")
+
+    async def _ids_of_ended(
+        self, table: str, names: Collection[str], statements: SetStatements, session: Session
+    ) -> set[str]:
+        """Return the ids of those closing jobs in a table whose sets are among `names`, and have ended."""
+        closing = next((each for each in statements.closing if each.name == table), None)
+        if closing is None:
+            raise _Outdated
+        rows = await self._select_from_all(statements, session, statements.check(closing, names))
+        return {name_of(row_id) for row_id, has_ended in rows if has_ended}
 
     async def wake(self, names: Collection[str] | None) -> int:
         found = await self._call(partial(self._find_ended, names), "cannot look for job sets that have ended")

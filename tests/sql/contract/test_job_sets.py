@@ -16,7 +16,7 @@ from links.sql.sets.store import SqlSetStore
 from settlement import DeadLetter
 from tests.support.own_tables import everywhere, on_servers
 from tests.support.sql_variants import record_calls
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 # ruff: noqa: S608 -- the tests' own names
 
@@ -237,6 +237,29 @@ async def test_cancelling_ends_members_that_multiply_in_their_transactions(site)
 
     assert [site.bodies(table) for table in ("part", "other", "inner_set", "finish")] == [[]] * 4
     assert closed == []
+
+
+@everywhere
+async def test_closing_jobs_that_are_checked_together_each_get_their_own_answer(site):
+    await create(site, PART, CLOSE)
+    with site.connection() as connection:
+        for number in range(16):
+            insert(connection, CLOSE, "", after=str(number))
+        for number in range(1, 16, 2):
+            insert(connection, PART, 0, member_of=str(number))
+        connection.commit()
+    app = app_on(site)
+    closed = []
+
+    @app.handle(CLOSE, concurrency=16)
+    async def close(delivery):
+        closed.append(int(delivery.after))
+
+    await app.jobs(CLOSE).run_now(Filter())
+    async with app.open() as runtime:
+        await runtime.wait_for("finish", acked=8, delayed=8, within=PATIENCE)
+
+    assert sorted(closed) == [*range(0, 16, 2)]
 
 
 @everywhere
