@@ -82,6 +82,7 @@ MODULES = {
     "app-idle": "app.idle",
     "app-limit": "app.limits",
     "app-keys": "app.keys",
+    "app-sets": "app.sets",
     "jobs-delete": "app.waiting_jobs",
     "jobs-lookup": "app.waiting_jobs",
     "amqp-consume": "amqp.consume",

@@ -45,6 +45,7 @@ SECTIONS: Final = {
     "summary": f"({'|'.join(SUMMARY)})$",
     "metrics": "amqp-metrics|app-trio-log-jobs",
     "limits": r"app-(limit|keys)|sqlite-fair",
+    "sets": "app-sets",
     "ordered": r"\w+-ordered",
     "options": (
         r"\w+-dead-letters|postgres-publish-notify|app-insert-commits|.*-async-commit|memory-(serial|app)"
@@ -71,6 +72,10 @@ Three workers use {used}% of a `Limit`, or {keys_used}% with `per_key`; pgqueuer
 Including the server, they need {limit_cpu} and {keys_cpu} times its CPU time. With 10,000 keys and 10 ms handlers,
 fair jobs reach {fair} of a plain job's rate, and ordered jobs {ordered}."""
 """What the manual says about the section `limits`, whose tables are in diagnostics.md."""
+SETS_IN_BRIEF: Final = """\
+With 10 ms handlers, job sets of 10 members run at {} of the rate of plain jobs, and sets of 10,000 at {}.
+With empty handlers, the figures are {} and {}. Closing jobs count as jobs."""
+"""What the manual says about the section `sets`, whose table is in diagnostics.md."""
 
 _BLOCK: Final = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end generated -->)", re.DOTALL)
 _SHORT_UNITS: Final = {RATE: "msg/s", CPU: "CPU µs"}
@@ -108,6 +113,7 @@ def render(page: str, results: list[Result]) -> str:
     blocks = {name: _section(rows) for name, rows in grouped.items()}
     blocks.update(summary=_summary(grouped["summary"]), environment=_environment(results), misses=_misses(results))
     blocks["limits-in-brief"] = _limits_in_brief(grouped["limits"])
+    blocks["sets-in-brief"] = _sets_in_brief(grouped["sets"])
     return _BLOCK.sub(lambda match: f"{match[1]}\n{blocks[match[2]]}\n\n{match[3]}", page)
 
 
@@ -169,6 +175,14 @@ def _limits_in_brief(results: list[Result]) -> str:
     except KeyError:
         return "No results are recorded."
     return LIMITS_IN_BRIEF.format(**figures)
+
+
+def _sets_in_brief(results: list[Result]) -> str:
+    ratios = {each.case: number(each.ratio) for each in results}
+    cases = [f"app-sets-{name}" for name in ("10", "10000", "10-empty", "10000-empty")]
+    if not ratios.keys() >= set(cases):
+        return "No results are recorded."
+    return SETS_IN_BRIEF.format(*(ratios[case] for case in cases))
 
 
 def _misses(results: list[Result]) -> str:

@@ -15,6 +15,8 @@ from benchmarks.sql.processes import Program, python
 
 APP: Final = Program("ours", python("app.our_program"))
 """Names no table, because each job has its own."""
+APP_WITH_SETS: Final = Program("ours", python("app.sets_program"))
+"""Has options of its own."""
 PGQUEUER: Final = attrs.evolve(
     programs.PGQUEUER, command=python("app.pgqueuer_program", "pgqueuer", "asyncpg", "uvloop")
 )
