@@ -16,9 +16,10 @@ import attrs
 from tests.chaos import checker, limits, outages, page, results, soak
 from tests.chaos.backends.base import NOT_RUN
 from tests.chaos.backends.choose import open_backend
-from tests.chaos.configurations import JOBS, SERVERS, SQL_SERVERS, of_server
+from tests.chaos.configurations import JOBS, SERVERS, SQL, SQL_SERVERS, of_server
 from tests.chaos.faults import FAULTS
 from tests.chaos.lab import open_lab
+from tests.chaos.sets import trials as sets
 from tests.servers.folders import new_folder
 from tests.servers.packages import Unavailable
 from tests.support.programs import ROOT
@@ -52,6 +53,9 @@ def parse_arguments():
         help=f"run three workers with limits under these faults instead: {', '.join(limits.TRIALS)}",
     )
     parser.add_argument(
+        "--sets", action="store_true", help=f"run an app with job sets through these instead: {', '.join(sets.TRIALS)}"
+    )
+    parser.add_argument(
         "--json", type=Path, metavar="FILE", help="merge the results into FILE, such as tests/chaos/results.json"
     )
     parser.add_argument("--small-disk", action="store_true", help=argparse.SUPPRESS)
@@ -71,6 +75,13 @@ def parse_arguments():
         parser.error("--limits excludes --outages, --soak and --json")
     if arguments.limits and arguments.server not in limits.SERVERS:
         parser.error(f"--limits needs one of {', '.join(limits.SERVERS)}")
+    if arguments.sets:
+        if arguments.outages or arguments.limits or arguments.soak or arguments.configurations:
+            parser.error("--sets excludes --outages, --limits, --soak and --configurations")
+        if arguments.server not in SQL:
+            parser.error(f"--sets needs one of {', '.join(SQL)}")
+        arguments.faults = choose(arguments.faults, sets.TRIALS)
+        return arguments
     faults = FAULTS
     configurations = of_server(arguments.server)
     if arguments.outages:
@@ -139,6 +150,21 @@ def run_separately(arguments, folder, table):
     return bool(misses)
 
 
+def run_sets(arguments, folder):
+    """Return a row for each trial of job sets."""
+    started = time.monotonic()
+    provenance = results.provenance()
+    rows = []
+    for name in arguments.faults:
+        print(f"{time.monotonic() - started:4.0f} s  {name}", flush=True)
+        signal.alarm(TIME_LIMIT)
+        (folder / name).mkdir()
+        row = sets.play(name, arguments.server, folder / name, arguments.seed)
+        run_fields = {"seed": arguments.seed, **provenance, "load": results.load_per_core()}
+        rows.append({"server": arguments.server, **row, **run_fields})
+    return rows
+
+
 def abort(number, _frame):
     sys.exit(f"tests/chaos/run: aborted by {'the time limit' if number == signal.SIGALRM else 'a signal'}")
 
@@ -154,7 +180,7 @@ def main():
     try:
         if arguments.outages or arguments.limits:
             sys.exit(run_separately(arguments, folder, outages if arguments.outages else limits))
-        rows = run(arguments, folder)
+        rows = run_sets(arguments, folder) if arguments.sets else run(arguments, folder)
     except Unavailable as error:
         sys.exit(f"tests/chaos/run: {arguments.server} is unavailable: {error}")
     signal.alarm(0)

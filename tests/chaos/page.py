@@ -42,19 +42,23 @@ def render(page, rows):
         "totals": f"{_totals(cells)}\n\n{_exercised(cells)}",
         "emulator": _emulator(_where(_cells(rows), server=EMULATOR)),
         "soak": _soak(rows),
+        "sets": _sets(rows),
     }
     return _BLOCK.sub(lambda match: f"{match[1]}\n{blocks[match[2]]}\n\n{match[3]}", page)
 
 
 def summary(rows):
     """Return the tables of one run for the terminal, and an example of each miss."""
-    table = _soak(rows) if _where(rows, fault="soak") else _faults(rows, [f for f in FAULTS if _where(rows, fault=f)])
     misses = [
         f"MISS {row['fault']}, {_subject(row)}: {miss['reason']} {miss['example']}"
         for row in rows
         for miss in row.get("misses", ())
     ]
-    return "\n".join(["", table, "", _exercised(_cells(rows)), "", *(misses or ["No check missed."])])
+    verdict = misses or ["No check missed."]
+    if _where(rows, fault="sets"):
+        return "\n".join(["", _sets(rows), "", *verdict])
+    table = _soak(rows) if _where(rows, fault="soak") else _faults(rows, [f for f in FAULTS if _where(rows, fault=f)])
+    return "\n".join(["", table, "", _exercised(_cells(rows)), "", *verdict])
 
 
 def row_name(fault):
@@ -63,7 +67,7 @@ def row_name(fault):
 
 
 def _cells(rows):
-    return [row for row in rows if row["fault"] != "soak" and "skipped" not in row]
+    return [row for row in rows if row["fault"] not in ("soak", "sets") and "skipped" not in row]
 
 
 def _total(cells, field):
@@ -183,6 +187,30 @@ def _soak(rows):
         lines.append([title, processes[0]["seconds"], _figures(cells)[0], *changes, verdict])
     headings = ["Server", "Seconds", "Messages", "Descriptors", "Threads", "Tasks", "Memory, MB", "Result"]
     return _table(headings, lines, ("Server", "Result")) if lines else "No soak is recorded."
+
+
+def _sets(rows):
+    trials = _where(rows, fault="sets")
+    if not trials:
+        return "No run is recorded."
+    servers = _servers(trials)
+    bounds = {label: bound for each in trials for label, bound in each["bounds"].items()}
+    columns = [
+        {label: value for each in found for label, value in each["figures"].items()} for found in servers.values()
+    ]
+
+    def show(value):
+        return "–" if value is None else f"{value:,}"
+
+    lines = [
+        [f"`{trial}`", label, show(bounds.get(label)), *(show(column.get(label)) for column in columns)]
+        for trial, label in dict.fromkeys((each["configuration"], name) for each in trials for name in each["figures"])
+    ]
+    verdicts = ["**miss**" if any(each["misses"] for each in found) else "passes" for found in servers.values()]
+    headings = ["Trial", "Figure", "Must be under", *(TITLES[server] for server in servers)]
+    table = _table(headings, [*lines, ["", "Result", "", *verdicts]], ("Trial", "Figure"))
+    load = max(each["load"] for each in trials)
+    return f"{table}\n\nMeasured on {_distinct(trials, 'date')}, at a load of up to {load} per core."
 
 
 if __name__ == "__main__":

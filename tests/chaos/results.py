@@ -1,4 +1,7 @@
-"""The recorded results: a row for each server, fault and configuration, and one for each process of a soak."""
+"""The recorded results: a row for each server, fault and configuration, and one for each process of a soak.
+
+A trial of job sets has the fault `sets`, and its own name as the configuration.
+"""
 
 import fcntl
 import json

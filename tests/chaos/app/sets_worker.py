@@ -1,0 +1,146 @@
+"""A worker process of the trials of job sets. Only its concurrency and its delays between attempts are not defaults."""
+
+import json
+import logging
+import os
+import signal
+import sqlite3
+import sys
+import time
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from actors import App
+from actors.events import Recorded
+from links.sql import SqlBroker, insert, transaction
+from settlement import Backoff, DeadLetter
+from settlement.ledger import Ended
+from tests.chaos.journal import Journal
+from tests.chaos.messages import ServiceError
+from tests.chaos.sets.plan import FAILING, FINISH, FLAKY, INNER, MEMBER_JOBS, PART, REPLAYED, STRANGER
+
+# ruff: noqa: S608 -- the names in the statements are the lab's own
+
+CONCURRENCY = 4
+WORK = 0.2
+BACKOFF = Backoff(0.5)
+"""With the default, a failing member would take up to 75 s to become a dead letter."""
+STEPS = 100
+"""How many steps of SQLite's virtual machine one record stands for."""
+
+
+class Handlers:
+    """Each call is recorded in the journal, and each success also in the table `effects`, in its transaction."""
+
+    def __init__(self, app, journal, folder, placeholder):
+        self._app = app
+        self._journal = journal
+        self._folder = folder
+        self._placeholder = placeholder
+        self._fatal = None
+        """The body of the delivery whose settlement this process does not survive."""
+
+    def _is_doomed(self, point):
+        """Return whether the lab wants a worker to die at this point. Only one process can remove its request."""
+        try:
+            (self._folder / f"kill-{point}").unlink()
+        except FileNotFoundError:
+            return False
+        return True
+
+    def _die(self):
+        self._journal.write("dying")
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    def _reach(self, point):
+        if self._is_doomed(point):
+            self._die()
+
+    def observe(self, event):
+        match event:
+            case Recorded(entry=Ended(), deliveries=deliveries) if self._fatal in [each.body for each in deliveries]:
+                self._die()
+
+    async def _write_effect(self, connection, name, failed=None):
+        marks = ", ".join([self._placeholder] * 3)
+        await connection.execute(f"INSERT INTO effects VALUES ({marks})", [name, time.monotonic(), failed])
+
+    async def member(self, delivery):
+        member = delivery.message
+        self._journal.write("member", name=member.name, set=delivery.member_of)
+        await trio.sleep(WORK)
+        self._reach("member-running")
+        if member.kind == FAILING or (member.kind == FLAKY and delivery.attempt == 1):
+            raise ServiceError("bad member")
+        if member.kind == REPLAYED and not (self._folder / f"repaired-{delivery.member_of}").exists():
+            return DeadLetter()
+
+        async with transaction(delivery) as connection:
+            await self._write_effect(connection, member.name)
+            if member.successors:
+                job = STRANGER if delivery.source == PART.name else PART
+                await insert(connection, job, member.successor(), member_of=delivery.member_of)
+                self._reach("member-adding")
+        if self._is_doomed("member-committed"):
+            self._fatal = delivery.body
+        return None
+
+    async def close(self, delivery):
+        name = delivery.after
+        self._journal.write("closing", name=name, set=delivery.member_of)
+        progress = await self._app.job_set(name).progress()
+        tables = [f"SELECT 1 FROM {job.name} WHERE member_of = {self._placeholder}" for job in MEMBER_JOBS]
+        async with transaction(delivery) as connection:
+            left = await connection.execute(" UNION ALL ".join(tables), [name] * len(tables))
+            self._journal.write("looked", name=name, left=len(left.rows), waiting=progress.waiting)
+            await self._write_effect(connection, name, progress.failed)
+            self._reach("closing-in-transaction")
+        if self._is_doomed("closing-committed"):
+            self._fatal = delivery.body
+
+
+def watch_sqlite(journal, what):
+    """Record the `statements` or the `steps` of every connection, because SQLite has no server that could."""
+    connect = sqlite3.connect
+
+    def connect_and_watch(*arguments, **options):
+        connection = connect(*arguments, **options)
+        if what == "statements":
+            connection.set_trace_callback(lambda text: journal.write("statement", session=id(connection), text=text))
+        else:
+            connection.set_progress_handler(partial(journal.write, "steps", count=STEPS), STEPS)
+        return connection
+
+    sqlite3.connect = connect_and_watch
+
+
+async def main(arguments):
+    folder = Path(arguments["folder"])
+    journal = Journal(folder, arguments["name"])
+    on_sqlite = arguments["url"].startswith("sqlite")
+    if on_sqlite and arguments["watch"]:
+        watch_sqlite(journal, arguments["watch"])
+
+    app = App(SqlBroker(arguments["url"]), observers=[lambda event: handlers.observe(event)])  # noqa: PLW0108
+    handlers = Handlers(app, journal, folder, "?" if on_sqlite else "%s")
+    handle = partial(app.handle, concurrency=CONCURRENCY, on_error=BACKOFF)
+    handle(PART)(handlers.member)
+    if arguments["closes"]:
+        handle(INNER)(handlers.close)
+        handle(FINISH)(handlers.close)
+    else:
+        handle(STRANGER)(handlers.member)
+
+    with trio.open_signal_receiver(signal.SIGTERM) as signals:
+        async with app.open() as runtime:
+            journal.write("ready")
+            await anext(signals)
+            runtime.drain()
+            await runtime.finished()
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    trio.run(main, json.loads(sys.argv[1]))
