@@ -26,7 +26,7 @@ from settlement.sets import pause_after_sweep
 
 __all__ = ["FOLLOWING_SETS", "SetWaker", "wakers_of"]
 
-SPACING: Final = 0.1
+SPACING: Final = 0.25
 """The least seconds between two looks, so that the members that end meanwhile share one statement."""
 SLOW: Final = 10.0
 """The seconds after which an unfinished look degrades the subscriptions."""

@@ -31,6 +31,7 @@ INNER = Job("inner_set", str, closing=True, member=True)
 @pytest.fixture(autouse=True)
 def frequent_sweeps(monkeypatch):
     monkeypatch.setattr("actors.supervision.set_waker.pause_after_sweep", lambda _: 0)
+    monkeypatch.setattr("actors.supervision.set_waker.SPACING", 0.05)
 
 
 def app_on(site, *jobs):
