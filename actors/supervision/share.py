@@ -126,11 +126,11 @@ class Share:
 
     @property
     def next_turn(self) -> float:
-        """The time of the first turn in hand, or infinity."""
+        """The time of the first granted turn, or infinity."""
         return self._runs[0].start if self._runs else math.inf
 
     def is_ready(self, now: float) -> bool:
-        """Return whether a call may start now, or only has to wait for a turn that is in hand."""
+        """Return whether a call may start now, or only has to wait for a turn that has been granted."""
         return self.room(now, 2 * HORIZON + FRESH) > 0
 
     def use_turn(self) -> None:
@@ -171,10 +171,10 @@ class Share:
         """How many more calls this limit is likely to allow soon. The job asks its other limits for no more."""
         if not self._step:
             return self.spare_slots
-        return min(self.spare_slots, max(math.ceil(self._turns_in_hand / self._size), 1))
+        return min(self.spare_slots, max(math.ceil(self._granted_turns / self._size), 1))
 
     @property
-    def _turns_in_hand(self) -> int:
+    def _granted_turns(self) -> int:
         return sum(run.messages for run in self._runs)
 
     def is_urgent(self, demand: Demand, now: float, *, is_ending: bool) -> bool:
@@ -246,7 +246,7 @@ class Share:
         if not demand.has_work:
             return 0
         at_once = min(demand.messages, self.spare_slots * self._size)
-        messages = max(int(max(at_once, self._pace)) - self._turns_in_hand, 0)
+        messages = max(int(max(at_once, self._pace)) - self._granted_turns, 0)
         if demand.messages >= self._size:
             return math.ceil(messages / self._size) * self._size
         return messages

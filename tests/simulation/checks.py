@@ -454,7 +454,7 @@ def pauses_and_limits_are_obeyed(_world: World, consumer: Consumer, batch: list[
 
 @check("start")
 def idle_handlers_do_not_shrink_batches(world: World, consumer: Consumer, batch: list[Visit]) -> None:
-    if any(rate for _, rate in consumer.limits.values()):  # A batch has only the messages whose turns are in hand.
+    if any(rate for _, rate in consumer.limits.values()):  # A batch has only the messages whose turns are granted.
         return
     if batch[0].split or (
         breaker_of(consumer) and consumer.worker.runtime.statistics()[consumer.name].breaker != "closed"
