@@ -52,6 +52,7 @@ class LimitedBacklog(Backlog):
         self._rate = services.subscription.rate
         rates = [self._rate, *(share.limit.rate for share in services.admission.shares)]
         self._depends_on_time = any(rates) or services.admission.has_deadlines
+        self._needs_only_slots = size == 1 and not self._depends_on_time
         self._still_open = in_flight.open
         self._capacity = in_flight.capacity
         self._now = in_flight.capacity.now
@@ -99,20 +100,18 @@ class LimitedBacklog(Backlog):
 
     def take(self) -> Received[Any] | None:
         """Return the next delivery, or None if there is none or it may not start yet."""
-        self._capacity.wake()  # There is room for a delivery if one is taken, and also if a worker becomes idle.
         if self.first is None or self.stopped:
+            self._capacity.wake()  # There may be room for a delivery, because a worker becomes idle.
             self._is_batch_due = False
             self._held_since = math.inf
             self._admission.ask(self._now())  # A job that has run out of work may give its slots back.
             return None
         self._is_batch_due = True
         if not self.admits():
+            self._capacity.wake()
             return None
         self._is_batch_due = False
-        received = self._take_now()
-        if self.ended:
-            self._woken += len(self._lot.unpark_all())
-        return received
+        return self._take_now()
 
     def admits(self) -> bool:
         """Return whether the limits and the rate let a call start now. If not, `wake` is called when they may."""
@@ -127,11 +126,12 @@ class LimitedBacklog(Backlog):
         return False
 
     def _take_now(self) -> Received[Any] | None:
-        if not self._left_in_call:
+        if not self._left_in_call or self.stopped:
             return None
-        received = super()._take_now()
-        if received is not None and received in self._still_open:
+        received = self._ready.popleft()
+        if received in self._still_open:
             self.count_start()
+        self.wake_unless_call_begins()
         return received
 
     def count_start(self) -> None:
@@ -148,10 +148,33 @@ class LimitedBacklog(Backlog):
 
     def wake(self) -> None:
         """Wake workers for the waiting deliveries, and the intake."""
+        if self._needs_only_slots:
+            self._timer.deadline = math.inf
         if self.ended:
             self._woken += len(self._lot.unpark_all())
         super().wake()
         self._capacity.wake()
+
+    def wake_unless_call_begins(self) -> None:
+        """Have `wake` called, unless a call begins before the current task next waits.
+
+        The worker whose call has ended usually begins the next one itself. The limit is then as full as before, and
+        other tasks would wake up for nothing.
+        """
+        if not (self._needs_only_slots and self._ready):
+            self.wake()
+        elif self._timer.deadline == math.inf:
+            self._timer.deadline = self._now()
+
+    def call_began(self) -> None:
+        """Replace the `wake` that `wake_unless_call_begins` has put off: wake only tasks that have something to do."""
+        if not self._needs_only_slots or not self._ready or self.stopped or self.closed:
+            return
+        self._timer.deadline = math.inf
+        if self._capacity.free_slots:
+            self._capacity.wake()
+        if self._lot and self.admits():
+            super().wake()
 
     def _free_workers(self) -> int:
         """Return how many calls could start now, as far as the workers, a pause and the breaker are concerned."""

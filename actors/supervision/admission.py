@@ -50,6 +50,12 @@ class Waiting(Protocol):
     def wake(self) -> None:
         """Note that the shares may allow more."""
 
+    def wake_unless_call_begins(self) -> None:
+        """Note that a slot is free, which the current task may be about to occupy."""
+
+    def call_began(self) -> None:
+        """Note that a call has occupied a slot."""
+
 
 class Admission:
     """The limits of one subscription, which may have none.
@@ -113,14 +119,20 @@ class Admission:
         self._awaited = None
         self._blocked_since = math.inf
         self._patience = PATIENCE
+        now = trio.current_time()
         for share in self.shares:
-            share.call_began(trio.current_time())
+            share.call_began(now)
+        if self.backlog is not None:
+            self.backlog.call_began()
 
     def call_ended(self) -> None:
         """Free the slots of a call."""
+        now = trio.current_time()
         for share in self.shares:
-            share.call_ended(trio.current_time())
-        self._wake()
+            share.call_ended(now)
+        if self.backlog is not None:
+            self.backlog.wake_unless_call_begins()
+        self.ask(now)
 
     def ask(self, now: float) -> None:
         """Have each share renewed at once if that is worth it."""
@@ -130,11 +142,6 @@ class Admission:
         for share in self.shares:
             if self._is_urgent(share, demand, now):
                 self.keepers[share.limit.name].hurry()
-
-    def _wake(self) -> None:
-        if self.backlog is not None:
-            self.backlog.wake()
-        self.ask(trio.current_time())
 
     def slow_down(self, received: Received[Any], limit: Limit, seconds: float) -> None:
         """Carry out the `slow_down=` of a delivery's outcome, or report that the handler has no such limit."""
@@ -198,7 +205,9 @@ class Admission:
         """Act on a share's new answer."""
         if len(self.shares) > 1:
             self._review_patience(now)
-        self._wake()
+        if self.backlog is not None:
+            self.backlog.wake()
+        self.ask(now)
 
     def _demand(self, now: float) -> Demand:
         if self.backlog is None or self._drain.requested.is_set():
