@@ -2,7 +2,7 @@
 
 Each job in each process is a *holder*. It has a *share*: a number of slots, which it keeps between handler calls, and
 now and then a *run* of turns, in which it may start messages at the limit's rate. A process that has work calls `renew`
-about once per `TICK`, on the limit's stored `State`, and stores the result unless another process was quicker.
+every `TICK` or two, on the limit's stored `State`, and stores the result unless another process was quicker.
 
 Slots and messages are divided evenly, as far as they are wanted. A holder gets a slot only after its previous holder
 has reported that it no longer uses it. So no answer needs to arrive for the limit to hold.
@@ -29,7 +29,7 @@ import attrs
 from settlement.limits import Limit
 
 TICK: Final = 0.25
-"""The time between two renewals by a process that has work."""
+"""The time between two renewals by a process that needs turns, or is waiting for slots."""
 HORIZON: Final = 0.35
 """How far ahead turns are given out. It exceeds `TICK`, so that no turn passes between two renewals."""
 SILENT: Final = 1.0

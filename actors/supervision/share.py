@@ -52,12 +52,14 @@ class Share:
         limit: The limit.
         running: The job's handler calls in progress.
         is_stored: Whether the store may have a record of this share.
+        is_steady: Whether the latest answer has left it the slots that it had, and it needs no turns.
     """
 
     def __init__(self, limit: Limit, concurrency: int, size: int) -> None:
         self.limit = limit
         self.running = 0
         self.is_stored = False
+        self.is_steady = False
         self._concurrency = concurrency
         self._size = size
         self._valid_until = -math.inf
@@ -257,6 +259,7 @@ class Share:
         self.is_stored = bool(wish.in_use or wish.slots)
         self._is_contested = is_contested
         self._is_slowed = is_slowed
+        self.is_steady = not self._step and 0 < grant.slots == self._slots == self._held
         if self.limit.concurrency is not None:
             self._slots = grant.slots
             self._held = max(grant.slots, wish.in_use)

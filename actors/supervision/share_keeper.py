@@ -1,7 +1,8 @@
 """The share keeper: the actor that renews the shares of one limit without keys, for all the jobs of a runtime.
 
-It renews about four times a second while a job has work, sooner if a job can get more or give something back, and not
-at all while the jobs are idle. Only one renewal is under way at a time.
+It renews about four times a second while a job has work, or twice while the shares stay as they are. It renews sooner
+if a job can get more or give something back, and not at all while the jobs are idle. Only one renewal is under way at a
+time.
 
 Mailbox: `hurry` and `slow_down`, which never block. Several of them merge into one renewal.
 
@@ -35,6 +36,8 @@ __all__ = ["ShareKeeper", "StoreCheck", "keepers_of"]
 
 SLOW: Final = 2.0
 """The seconds after which an unfinished renewal degrades the jobs."""
+STEADY_TICK: Final = 0.5
+"""The seconds between two renewals while all shares are steady. The rest of `FRESH` is left for the renewal itself."""
 _LEAD_DECAY: Final = 0.8
 
 
@@ -134,14 +137,22 @@ class ShareKeeper:
     async def _until_due(self) -> bool:
         """Wait until the next renewal, and return True, or until `finish`. Cancellation: no effect."""
         now = trio.current_time()
-        is_active = self._is_failing or self.has_work
-        self._wait = trio.CancelScope(deadline=self._renewed_at + TICK if is_active else math.inf)
+        self._wait = trio.CancelScope(deadline=self._due_at())
         if self._unwritten_until > now or any(job.is_urgent(share, now) for job, share in self._holders.values()):
             self.hurry()
         if not self._is_finishing:
             with self._wait:
                 await trio.sleep_forever()
         return not self._is_finishing
+
+    def _due_at(self) -> float:
+        """Return the time of the next renewal, unless that is hurried."""
+        if self._is_failing:
+            return self._renewed_at + TICK
+        if not self.has_work:
+            return math.inf
+        is_steady = all(share.is_steady for _, share in self._holders.values() if share.is_stored)
+        return self._renewed_at + (STEADY_TICK if is_steady else TICK)
 
     async def _renew(self) -> None:
         """Make one renewal, and report its failure. Cancellation: it may be stored nevertheless."""
