@@ -158,14 +158,18 @@ class Admission:
 
     def _report_long(self, limit: Limit, received: Received[Any], seconds: float) -> None:
         name = self._subscription.name
+        remedy = "set the column version of its row in the table of limits to 0"
+        if limit.per_key:
+            remedy = "delete the key's row from the table of the limits' keys"
         log.warning(
             "%s: the outcome of delivery %s slows down limit %r for %.0f s, so no worker starts a message %s until "
-            "then, even after a restart. To end that sooner, delete its row from the tables of limits",
+            "then, even after a restart. To end that sooner, %s",
             name,
             received.delivery.id,
             limit.name,
             seconds,
             "with its key" if limit.per_key else "under that limit",
+            remedy,
             extra=log_fields(name, received.delivery),
         )
 

@@ -134,7 +134,7 @@ async def test_a_429_slows_down_the_limit_and_uses_no_attempt(load, connection):
 
 
 @pytest.mark.parametrize("limit", ["CRM", "TENANT"])
-async def test_deleting_a_row_ends_a_slow_down_in_running_workers(limit, load, connection):
+async def test_the_statements_end_a_slow_down_in_running_workers(limit, load, connection):
     uploaded = []
     program = load()
     query = {

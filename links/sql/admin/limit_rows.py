@@ -3,6 +3,9 @@
 A renewal reads the row, and writes it back unless its version has changed. So no lock outlasts a statement, and a
 process that freezes holds up no other. Only one that has lost several times in a row locks the row first, because a
 distant process could otherwise lose for ever.
+
+An operator ends a slow-down by setting the version to 0. That takes the same statement on every database, leaves the
+shares as they are, and cannot be overwritten by a renewal that is under way.
 """
 
 from __future__ import annotations
@@ -24,6 +27,8 @@ from settlement.shares import EXPIRY, LimitUse, Request, State, decode, encode, 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 _COLUMNS: Final = (LIMIT_NAME, LIMIT_VERSION, LIMIT_KEEP_UNTIL, LIMIT_STATE)
+_SLOW_DOWN_ENDED: Final = 0
+"""The version of a row whose slow-down an operator has ended. No worker writes it."""
 _TRIES_WITHOUT_LOCK: Final = 3
 _TRIES_WITH_LOCK: Final = 3
 _KEPT_LONGER: Final = 120 * EXPIRY
@@ -89,9 +94,12 @@ class LimitRows(OwnTable):
             await session.execute(delete, {"name": schema.exact_text(_text(name))})
 
     async def _read_all(self, session: Session, schema: TableSchema[Column]) -> dict[str, LimitUse]:
-        columns = f"{schema[LIMIT_NAME].as_name}, {schema[LIMIT_STATE].ref}, {self.catalog.ddl.unix_time}"
-        rows = (await session.execute(f"SELECT {columns} FROM {schema.sql} AS j")).rows
-        return {_text(name): use_of(self._decoded(_text(name), state), float(now)) for name, state, now in rows}
+        columns = f"{schema[LIMIT_NAME].as_name}, {schema[LIMIT_VERSION].ref}, {schema[LIMIT_STATE].ref}"
+        rows = (await session.execute(f"SELECT {columns}, {self.catalog.ddl.unix_time} FROM {schema.sql} AS j")).rows
+        return {
+            _text(name): use_of(self._decoded(_text(name), version, state), float(now))
+            for name, version, state, now in rows
+        }
 
     async def _renew(self, asked: Asked, session: Session, schema: TableSchema[Column]) -> Renewal:
         attempt = partial(self._try_to_renew, asked, session, schema)
@@ -120,7 +128,7 @@ class LimitRows(OwnTable):
         (found,) = await session.pipeline((query, named))
         if found.rows:
             now, old_version, text = found.rows[0]
-            stored = self._decoded(limit.name, text)
+            stored = self._decoded(limit.name, old_version, text)
         else:
             now = (await session.execute(f"SELECT {unix_time}")).value
             old_version = None
@@ -129,7 +137,7 @@ class LimitRows(OwnTable):
 
         renewed, answer = renew(limit, stored, asked.request.delayed(read_at - asked.time), float(now))
         # A counter would repeat its values after the row has been deleted.
-        values: dict[str, Any] = {**named, "version": secrets.randbits(63), "state": encode(renewed)}
+        values: dict[str, Any] = {**named, "version": 1 + secrets.randbits(62), "state": encode(renewed)}
         values["keep"] = max(renewed.matters_until(limit), float(now)) + _KEPT_LONGER
         if old_version is None:
             row = f"VALUES ({schema[LIMIT_NAME].exact('name')}, %(version)s, %(keep)s, %(state)s)"
@@ -142,14 +150,17 @@ class LimitRows(OwnTable):
             is_written = result.rowcount > 0
         return Renewal(answer, read_at) if is_written else None
 
-    def _decoded(self, limit: str, text: Any) -> State:
+    def _decoded(self, limit: str, version: int, text: Any) -> State:
         try:
-            return decode(text)
+            state = decode(text)
         except ValueError as error:
             raise LinkRefused(
-                f"{self._subject}: the state of limit {limit!r} is unreadable ({error}); delete its row, which also "
-                "ends any slow-down"
+                f"{self._subject}: the state of limit {limit!r} is unreadable ({error}); delete its row once no call "
+                "is running under it, which also ends any slow-down"
             ) from error
+        if version == _SLOW_DOWN_ENDED:
+            state.slow_until = 0.0
+        return state
 
 
 def _is_named(schema: TableSchema[Column]) -> str:

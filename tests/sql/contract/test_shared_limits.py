@@ -17,6 +17,7 @@ from links.sql.leases.link import LeaseLink
 from settlement import RetryAfter
 from settlement.shares import LimitUse, Request, Wish
 from tests.sql.contract.test_pauses import invoke
+from tests.support.manual_pages import Page
 from tests.support.own_tables import everywhere
 from tests.support.sql_databases import dialect_of, run_script
 from tests.support.sql_variants import record_calls
@@ -100,6 +101,33 @@ async def test_a_slow_down_is_stored_by_the_databases_clock_and_only_unused_limi
 
 
 @everywhere
+async def test_the_manuals_way_to_end_a_slow_down_leaves_running_calls_their_slots(site):
+    limit = Limit("crm", concurrency=3)
+    broker = site.broker()
+    store = store_behind(broker.limits())
+    app = App(broker, grace=0)
+    calls = []
+
+    @app.handle(CALLS, concurrency=4, limited_by=limit)
+    async def call(delivery):
+        calls.append(delivery.message)
+        await trio.sleep_forever()
+
+    async def is_full():
+        use = (await store.use()).get("crm", LimitUse())
+        return calls and use.held == 3 and use.waiting
+
+    async with app.open(create=True):
+        await store.renew(limit, Request({"other/calls": Wish(in_use=2)}, slow_down=7200))
+        for statement in Page("limits").blocks("sql")[0].strip().splitlines():
+            site.run(statement)
+        assert (await store.use()).get("crm", LimitUse()).slow_down == 0
+        await app.publish_many(CALLS, range(4))
+        await until(is_full)
+        assert len(calls) == 1
+
+
+@everywhere
 async def test_a_missing_or_unsuitable_table_refuses_the_start(site):
     async def refused(reason):
         with pytest.raises(LinkRefused, match=reason):
@@ -125,7 +153,7 @@ async def test_a_job_waits_and_is_degraded_while_the_table_is_gone_or_damaged(si
         assert runtime.ledger("calls").in_flight == 1
         site.run("DELETE FROM job_limits")
         await runtime.wait_for("calls", acked=1, within=PATIENCE)
-        assert not runtime.health().degraded
+        await until(lambda: not runtime.health().degraded)
 
 
 @pytest.mark.sqlite
@@ -204,10 +232,17 @@ async def test_rows_that_a_settlement_has_claimed_are_released_if_a_slow_down_ke
     assert site.run("SELECT MAX(attempt) FROM work") == [(1,)]
 
 
-@everywhere
-async def test_calls_that_end_one_by_one_share_a_settlement_until_few_messages_are_waiting(site, monkeypatch):
+@pytest.fixture
+def _timeless_gathering(monkeypatch):
+    """Keep the passing of time from ending a settlement's wait for others."""
     monkeypatch.setattr("actors.session.limited_backlog.GATHER", 3600)
     monkeypatch.setattr("actors.session.limited_backlog.RECENT", 3600)
+    monkeypatch.setattr("actors.supervision.share.FRESH", 3600)
+
+
+@everywhere
+@pytest.mark.usefixtures("_timeless_gathering")
+async def test_calls_that_end_one_by_one_share_a_settlement_until_few_messages_are_waiting(site, monkeypatch):
     settlements = record_calls(monkeypatch, LeaseLink, "settle")
     job = Job("work", int)
     app = App(site.broker())
@@ -221,3 +256,28 @@ async def test_calls_that_end_one_by_one_share_a_settlement_until_few_messages_a
         await runtime.wait_for("work", acked=60, within=PATIENCE)
 
     assert max(len(batch) for _, batch in settlements) > 4
+
+
+@everywhere
+@pytest.mark.usefixtures("_timeless_gathering")
+async def test_a_drain_without_grace_sends_the_settlements_that_wait_for_others(site):
+    app = App(site.broker(), grace=0)
+    finished = []
+    is_gathering = trio.Event()
+
+    @app.handle(CALLS, concurrency=12, limited_by=Limit("vendor", concurrency=1))
+    async def handle(delivery):
+        await trio.sleep(0.01)
+        ledger = runtime.ledger("calls")
+        is_another_waiting = ledger.received > len(finished) + 1
+        if is_another_waiting and len(finished) - ledger.acked >= 3:
+            is_gathering.set()
+            await trio.sleep_forever()
+        finished.append(delivery.message)
+
+    async with app.open(create=True) as runtime:
+        await app.publish_many(CALLS, range(100))
+        await until(is_gathering.is_set)
+
+    assert runtime.ledger("calls").acked == len(finished)
+    assert site.run("SELECT COUNT(*) FROM calls") == [(100 - len(finished),)]
