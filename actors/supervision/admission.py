@@ -132,7 +132,8 @@ class Admission:
             share.call_ended(now)
         if self.backlog is not None:
             self.backlog.wake_unless_call_begins()
-        self.ask(now)
+        if self.waiting_for is None:  # Otherwise a worker is about to try the waiting message, and asks if it must.
+            self.ask(now)
 
     def ask(self, now: float) -> None:
         """Have each share renewed at once if that is worth it."""
