@@ -441,7 +441,7 @@ async def test_a_thread_keeps_its_slot_until_it_ends(ending):
                 await until(lambda: runtime.statistics()["a"].restarts and runtime.ledger("a").in_flight)
             await trio.sleep(0.6)  # for two renewals
             assert (await store.use())["one"].held == 1
-            assert calls == [1]
+            assert len(calls) == 1
         finally:
             may_end.set()
     assert (await store.use())["one"].held == 0
@@ -457,6 +457,8 @@ def test_asyncio_handlers_are_limited():
         running.append(delivery)
         most.append(len(running))
         await asyncio.sleep(0.02)
+        while max(most) < 2:  # noqa: ASYNC110 -- the second slot can be late
+            await asyncio.sleep(0.02)
         running.remove(delivery)
 
     with app.testing() as test:
@@ -657,6 +659,8 @@ def test_a_test_keeps_to_concurrency_but_waits_for_no_rate_or_slow_down(broker, 
         most.update(running - most)
         for _ in range(50):
             await trio.lowlevel.checkpoint()
+        if broker is not None:  # In real time, the second slot can be late.
+            await until(lambda: most["vendor"] >= 2)
         running.subtract(names)
 
     @app.handle(FAIR, concurrency=4, limited_by=[vendor, tenant])

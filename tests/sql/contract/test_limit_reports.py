@@ -44,7 +44,7 @@ async def test_only_a_key_that_has_further_work_is_held_back(site):
     async with worker.app.open(create=True) as runtime:
         await check_a_limit_for_each_key(worker)
         rows = await command.rows()
-        assert not runtime.health().degraded
+        await until(lambda: not runtime.health().degraded)
     assert "limits" not in rows["idle"]
     [limit] = rows["work"]["limits"]
     assert limit["summary"].startswith("the fullest key uses 2 of 2 slots, 1 key is full, 1 key is waiting up to 3,")
@@ -66,14 +66,19 @@ async def test_a_full_limit_without_keys_holds_back_only_the_job_that_has_work(s
             return Watched(MemoryBroker(), VENDOR, limits=site.broker().limits())
         return Watched(site.broker(), VENDOR)
 
+    rows = {}
+
+    async def command_says_full():
+        # The figure is an average over the time between two renewals, so it can still include the start.
+        rows.update(await app().rows())
+        return all(rows[job]["limits"][0]["summary"] == "3 of 3 slots in use" for job in ("work", "idle"))
+
     worker = app()
     async with worker.app.open(create=True) as runtime:
         await worker.publish("1", "2", "3", "4")
         await until(lambda: len(worker.started) == 3 and worker.says("vendor", slots_used=3, holds_back=True))
-        rows = await app().rows()
-        assert not runtime.health().degraded
-    assert rows["work"]["limits"][0]["summary"] == "3 of 3 slots in use"
-    assert rows["idle"]["limits"][0]["summary"] == "3 of 3 slots in use"
+        await until(command_says_full)
+        await until(lambda: not runtime.health().degraded)
     assert rows["idle"]["limits"][0]["holds_back"] is False
 
 
