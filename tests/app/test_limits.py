@@ -19,7 +19,7 @@ from links.limit_store import LocalLimitStore
 from links.memory import MemoryBroker
 from links.runtime import DEFAULT_LIMITS, limit_store_of
 from links.sql import SqlBroker
-from settlement import Breaker, RetryAfter
+from settlement import Breaker, DeadLetter, RetryAfter
 from settlement.shares import EXPIRY, LimitUse
 from tests.support.waiting import PATIENCE, UNTIL_FULL, until
 
@@ -216,6 +216,39 @@ async def test_an_idle_worker_renews_nothing_and_starts_new_work_at_once(renewal
         await trio.sleep(100)
     assert len(renewals) == count
     assert fleet.times() == [pytest.approx(5)]
+
+
+async def test_a_full_limit_wakes_no_second_worker_and_is_renewed_twice_a_second(renewals, autojump_clock):
+    class WorkerSteps(trio.abc.Instrument):
+        count = 0
+
+        def before_task_step(self, task):
+            self.count += task.name == "a: worker"
+
+    steps = WorkerSteps()
+    fleet = Fleet(1)
+    fleet.handle(A, ONE)
+    fleet.fill(A, 200)
+    async with fleet.open():
+        await trio.sleep(2)
+        renewals.clear()
+        trio.lowlevel.add_instrument(steps)
+        await trio.sleep(4)
+        trio.lowlevel.remove_instrument(steps)
+        assert len(renewals) <= 9
+    calls = len(fleet.times(after=2))
+    assert 0.9 * calls < steps.count < 1.5 * calls
+
+
+async def test_a_slot_is_used_at_once_although_its_last_worker_is_still_busy(autojump_clock):
+    async def take_long(_delivery, _cause):
+        await trio.sleep(10)
+
+    fleet = Fleet(1)
+    fleet.handle(A, ONE, 0.1, outcome=lambda _: DeadLetter(), on_dead_letter=take_long)
+    fleet.fill(A, 4)
+    await fleet.run(1)
+    assert fleet.times() == pytest.approx([0, 0.1, 0.2, 0.3])
 
 
 # --- waiting
