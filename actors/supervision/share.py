@@ -52,12 +52,14 @@ class Share:
         limit: The limit.
         running: The job's handler calls in progress.
         is_stored: Whether the store may have a record of this share.
+        is_steady: Whether the latest answer has left it the slots that it had, and it needs no turns.
     """
 
     def __init__(self, limit: Limit, concurrency: int, size: int) -> None:
         self.limit = limit
         self.running = 0
         self.is_stored = False
+        self.is_steady = False
         self._concurrency = concurrency
         self._size = size
         self._valid_until = -math.inf
@@ -126,11 +128,11 @@ class Share:
 
     @property
     def next_turn(self) -> float:
-        """The time of the first turn in hand, or infinity."""
+        """The time of the first granted turn, or infinity."""
         return self._runs[0].start if self._runs else math.inf
 
     def is_ready(self, now: float) -> bool:
-        """Return whether a call may start now, or only has to wait for a turn that is in hand."""
+        """Return whether a call may start now, or only has to wait for a turn that has been granted."""
         return self.room(now, 2 * HORIZON + FRESH) > 0
 
     def use_turn(self) -> None:
@@ -171,10 +173,10 @@ class Share:
         """How many more calls this limit is likely to allow soon. The job asks its other limits for no more."""
         if not self._step:
             return self.spare_slots
-        return min(self.spare_slots, max(math.ceil(self._turns_in_hand / self._size), 1))
+        return min(self.spare_slots, max(math.ceil(self._granted_turns / self._size), 1))
 
     @property
-    def _turns_in_hand(self) -> int:
+    def _granted_turns(self) -> int:
         return sum(run.messages for run in self._runs)
 
     def is_urgent(self, demand: Demand, now: float, *, is_ending: bool) -> bool:
@@ -246,7 +248,7 @@ class Share:
         if not demand.has_work:
             return 0
         at_once = min(demand.messages, self.spare_slots * self._size)
-        messages = max(int(max(at_once, self._pace)) - self._turns_in_hand, 0)
+        messages = max(int(max(at_once, self._pace)) - self._granted_turns, 0)
         if demand.messages >= self._size:
             return math.ceil(messages / self._size) * self._size
         return messages
@@ -257,6 +259,7 @@ class Share:
         self.is_stored = bool(wish.in_use or wish.slots)
         self._is_contested = is_contested
         self._is_slowed = is_slowed
+        self.is_steady = not self._step and 0 < grant.slots == self._slots == self._held
         if self.limit.concurrency is not None:
             self._slots = grant.slots
             self._held = max(grant.slots, wish.in_use)
