@@ -834,7 +834,7 @@ class Depth:
 
     Attributes:
         ready: The messages that can be delivered now. Includes rows under a row lock or advisory lock.
-        delayed: The messages that are not due yet.
+        delayed: The messages that are not due yet, including closing jobs that wait for their sets.
         in_flight: The messages that consumers hold.
         oldest_age: The seconds since the oldest ready message became due. Also None if no message is ready.
     """

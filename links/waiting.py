@@ -10,9 +10,10 @@ from typing import Any, Final, Literal, TypeAlias, get_args
 
 import attrs
 
+from links.abc import Browser
 from settlement.failures import FailureRecord
 
-JobState: TypeAlias = Literal["ready", "scheduled", "retrying", "running", "finished"]
+JobState: TypeAlias = Literal["ready", "scheduled", "retrying", "parked", "running", "finished"]
 JOB_STATES: Final[tuple[JobState, ...]] = get_args(JobState)
 EARLIEST_REAL_TIME: Final = datetime(2000, 1, 1, tzinfo=UTC)
 """The earliest due time that counts as a real time. An earlier one, such as 0, only means "at once"."""
@@ -26,10 +27,11 @@ class WaitingJob:
         id: The row or message id, as in `Delivery.id` and the log.
         state: `"running"` if a worker has claimed the job, even if it still waits for a free handler. Otherwise,
             `"ready"` if it is due. A job that is not due is `"retrying"` if it has used an attempt or has a failure
-            record, and `"scheduled"` otherwise. A row under a row lock or an advisory lock is shown as ready. A
-            `"finished"` job was acknowledged, dropped or deleted, and only a filter for that state selects it.
+            record, and `"scheduled"` otherwise. A closing job is `"parked"` while it waits for its set. A row under a
+            row lock or an advisory lock is shown as ready. A `"finished"` job was acknowledged, dropped or deleted, and
+            only a filter for that state selects it.
         attempt: The number that the handler has, will get, or had last.
-        due: When the job became or will become due, if the queue stores that.
+        due: When the job became or will become due, if the queue stores that. None for a parked job.
         key: The ordering or partition key, if any.
         unique_key: The unique key, if any.
         body: The message body, which `Job.decode` turns into the message.
@@ -39,6 +41,8 @@ class WaitingJob:
         unreadable: Why the body or headers cannot be parsed, or None.
         finished_at: When the job finished, if it has.
         priority: The priority, if the job has one.
+        member_of: The name of the job set that it is a member of, if any.
+        after: The name of the job set that it closes, if any. That is also its unique key.
     """
 
     id: str
@@ -53,6 +57,8 @@ class WaitingJob:
     unreadable: str | None = None
     finished_at: datetime | None = None
     priority: float | None = None
+    member_of: str | None = None
+    after: str | None = None
 
 
 def latest_failure(stored: FailureRecord | None, attempt: int) -> FailureRecord | None:
@@ -73,6 +79,7 @@ class JobQuery:
         unique_key: The job has this unique key.
         state: The job is in this state.
         contains: The body contains these bytes.
+        member_of: The job is a member of this set.
     """
 
     ids: Collection[str] | None
@@ -80,6 +87,7 @@ class JobQuery:
     unique_key: str | None
     state: JobState | None
     contains: bytes
+    member_of: str | None = None
 
 
 def no_finished_jobs(queue: str) -> ValueError:
@@ -158,3 +166,10 @@ class HasWaitingJobs(ABC):
     @abstractmethod
     async def browse_jobs(self, query: JobQuery, change: JobChange | None) -> JobBrowser:
         """Start a pass. Raises `ValueError` if the query or the change cannot apply to this queue."""
+
+    async def browse_dead_members(self, name: str) -> Browser | None:  # noqa: ARG002 -- for overrides
+        """Start a pass over those dead letters in this queue that may be members of the set `name`.
+
+        With None, the default, the caller must read all of them.
+        """
+        return None

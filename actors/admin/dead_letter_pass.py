@@ -102,6 +102,8 @@ class DeadLetterPass(Pass[Received[Any]]):
             failed_at=self.dead.failed_at(received),
             unique_key=received.unique_key,
             priority=received.priority,
+            member_of=delivery.member_of,
+            after=delivery.after,
         )
 
         foreign = not self.select.any_origin and self._is_foreign(message)

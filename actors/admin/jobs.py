@@ -12,7 +12,14 @@ import trio
 
 from actors.admin.passes import Pass, Report, check_limits, ignore
 from actors.admin.queues import reaching, responding
-from actors.admin.selection import Filter, checked_filter, lacks_due_time, needs_whole_job, query_of
+from actors.admin.selection import (
+    Filter,
+    check_can_be_member,
+    checked_filter,
+    lacks_due_time,
+    needs_whole_job,
+    query_of,
+)
 from actors.subscription import AnySubscription
 from links.abc import Broker, log, log_fields
 from links.runtime import on_either_loop
@@ -36,8 +43,8 @@ class Jobs:
     """The unfinished jobs of a queue table or an in-memory queue. `App.jobs` returns one. Creating it does no I/O.
 
     Workers may be consuming the queue. Jobs are read in the order of their ids, and those that are published during a
-    call may be left out. A filter with `ids` or `unique_key` is an indexed lookup, and so is one with `key` in an
-    ordered table. Any other reads through the table in short statements.
+    call may be left out. A filter with `ids`, `unique_key` or `member_of` is an indexed lookup, and so is one with
+    `key` in an ordered table. Any other reads through the table in short statements.
 
     A running schedule publishes its next tick again if that is missing. So deleting the tick does not skip it, and
     running it now makes an extra run with the next tick's message, unless the table keeps its finished rows.
@@ -92,6 +99,8 @@ class Jobs:
         In a table that is consumed in the order of its due times, the jobs also go before the other ready ones of their
         priority. In an ordered or FIFO table and in memory, they do not overtake the backlog. A key keeps its order,
         but in a FIFO table they can overtake jobs that are still delayed, as a newly published job would.
+
+        A closing job still waits for the members of its set. A worker that finds any of them parks the job again.
 
         Args:
             select: Which jobs. `Filter()` selects all.
@@ -160,6 +169,7 @@ class Jobs:
         most = check_limits(limit, rate)
         source = self._subscription.source
         admin = _admin_of(self._subscription)
+        check_can_be_member(select, self._subscription)
         async with reaching(source):
             with responding(source.broker):
                 browser = await admin.browse_jobs(query_of(select), change)

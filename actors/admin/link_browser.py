@@ -27,6 +27,7 @@ from actors.session.traits import attach
 from links.abc import Browser, Depth, Link, QueueAdmin, Received, Settlement, SettlementMode, Source, in_background, log
 from links.errors import LinkBroken, LinkError, OperationFailed
 from links.runtime import READING_POLICY
+from links.waiting import HasWaitingJobs
 from settlement.outcomes import Ack
 
 BATCH: Final = 100
@@ -43,14 +44,21 @@ _IN_TRANSIT: Final = 0.05
 
 
 @asynccontextmanager
-async def browsing(admin: QueueAdmin, max_held: int, idle: float) -> AsyncGenerator[Browser, None]:
-    """Yield the transport's own browser, or one over a link.
+async def browsing(
+    admin: QueueAdmin, max_held: int, idle: float, member_of: str | None
+) -> AsyncGenerator[Browser, None]:
+    """Yield the transport's own browser, or one over a link. It may leave out all but the set `member_of`.
 
     Cancellation:
         Releases what is held. Reading on to keep the order, releasing and detaching are each shielded for up to
         `CLOSE_TIMEOUT`.
     """
-    if (own := await admin.browser()) is not None:
+    own = None
+    if member_of is not None and isinstance(admin, HasWaitingJobs):
+        own = await admin.browse_dead_members(member_of)
+    if own is None:
+        own = await admin.browser()
+    if own is not None:
         yield own
         return
     source = admin.queue

@@ -49,8 +49,9 @@ class Publication:
 
     Attributes:
         publisher: The job's publisher.
-        template: The headers, key, delay and priority of every message.
+        template: The headers, key, delay, priority and job set of every message.
         unique_key: The unique key, if any. There is then only one line.
+        after: The job set that the message closes, if any. There is then only one line.
         sending: Returns a context manager that encloses each call of the publisher, and yields the headers to send.
         total: How many messages there are.
         last_line: The number of the last message's line.
@@ -62,6 +63,7 @@ class Publication:
     publisher: Publisher
     template: OutgoingMessage
     unique_key: str | None
+    after: str | None = None
     sending: Callable[[Publisher, Mapping[str, bytes]], AbstractContextManager[Mapping[str, bytes]]]
     total: int
     last_line: int
@@ -158,11 +160,18 @@ class Publication:
         template = self.template
         with self.sending(self.publisher, template.headers) as headers:
             messages = [attrs.evolve(template, body=line.body, headers=headers) for line in lines]
+            if self.after is not None:
+                [message] = messages
+                # Only the publishers of brokers that have job sets have this method.
+                await cast("Any", self.publisher).publish_closing(self.after, message)
+                return True
             if self.unique_key is not None:
                 [message] = messages
                 # Only the publishers of brokers that have unique keys have this method.
                 publish_unique = cast("Any", self.publisher).publish_unique
                 options = {"key": message.key, "delay": message.deliver_after, "priority": message.priority}
+                if message.member_of is not None:
+                    options["member_of"] = message.member_of
                 return cast("bool", await publish_unique(self.unique_key, message.body, headers, **options))
             if len(messages) == 1:
                 await self.publisher.send(messages[0])

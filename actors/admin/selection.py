@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import wraps
 from typing import Any, Final, TypeVar
 
 import attrs
 
 from actors.schedule import ticks_by_name
+from actors.subscription import AnySubscription
+from links.set_store import in_sets
 from links.waiting import EARLIEST_REAL_TIME, JOB_STATES, JobQuery, JobState, WaitingJob
-from settlement.delivery import NO_HEADERS
+from settlement.delivery import NO_HEADERS, check_set_name
 from settlement.failures import FailureRecord
 
 T = TypeVar("T")
@@ -34,6 +36,8 @@ class DeadMessage:
         failed_at: When the message became a dead letter, if the failure record, the broker or the row tells.
         unique_key: The unique key, if a table has kept one.
         priority: The priority, if a table has kept one.
+        member_of: The name of the job set that it was a member of, if any.
+        after: The name of the job set that it was to close, if any.
     """
 
     id: str
@@ -46,6 +50,8 @@ class DeadMessage:
     failed_at: datetime | None = None
     unique_key: str | None = None
     priority: float | None = None
+    member_of: str | None = None
+    after: str | None = None
 
 
 def _recording_conditions(cls: type[T]) -> type[T]:
@@ -74,7 +80,8 @@ class Filter:
     for a filter that was given conditions, if none of them applies or the only one is an empty `reason`.
 
     Raises:
-        ValueError: `ids` is not a collection of strings, a time has no zone, or `state` is unknown.
+        ValueError: `ids` is not a collection of strings, a time has no zone, `state` is unknown, or `member_of`
+            cannot be a set's name.
 
     Attributes:
         ids: The id is one of these. A UUID may be in upper or lower case. An empty collection selects nothing.
@@ -88,11 +95,12 @@ class Filter:
         where: This function returns True for the `DeadMessage` or `WaitingJob`.
         any_origin: Also select dead letters that are recorded as coming from another source.
         unique_key: The job has this unique key. Only for waiting jobs.
-        state: The job is `"ready"`, `"scheduled"`, `"retrying"` or `"running"`. Only for waiting jobs. `"finished"`
-            lists the rows that a table with a `processed_at` column has kept.
-        due_since: `WaitingJob.due` is not before this. Only for waiting jobs.
+        state: The job is `"ready"`, `"scheduled"`, `"retrying"`, `"parked"` or `"running"`. Only for waiting jobs.
+            `"finished"` lists the rows that a table with a `processed_at` column has kept.
+        due_since: `WaitingJob.due` is not before this, or the job is parked. Only for waiting jobs.
         due_before: `WaitingJob.due` is before this. Only for waiting jobs.
         schedule: The job is a tick of the schedule with this name. Only for waiting jobs.
+        member_of: The message is a member of the job set with this name. Needs `Job(…, member=True)`.
     """
 
     ids: Collection[str] | None = None
@@ -110,6 +118,7 @@ class Filter:
     due_since: datetime | None = None
     due_before: datetime | None = None
     schedule: str | None = None
+    member_of: str | None = None
     _given: tuple[str, ...] = attrs.field(default=(), init=False, eq=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
@@ -124,6 +133,8 @@ class Filter:
                 raise ValueError(f"{name} must be a datetime with a time zone, not {time!r}")
         if self.state is not None and self.state not in JOB_STATES:
             raise ValueError(f"state must be one of {', '.join(JOB_STATES)}, not {self.state!r}")
+        if self.member_of is not None:
+            check_set_name("member_of", self.member_of)
 
     def matches(self, message: DeadMessage | WaitingJob) -> bool:
         """Return whether a message meets the conditions, whatever its origin."""
@@ -169,6 +180,7 @@ class Filter:
             and all(message.headers.get(name) == value for name, value in self.headers.items())
             and self.key in (None, message.key)
             and self.unique_key in (None, message.unique_key)
+            and self.member_of in (None, message.member_of)
             and self.state in (None, getattr(message, "state", None))
         )
 
@@ -193,6 +205,22 @@ def checked_filter(select: Filter, *, for_change: bool) -> Filter:
     if select.ids is None:
         return select
     return attrs.evolve(select, ids=frozenset(select.ids))
+
+
+def has_members(subscription: AnySubscription) -> bool:
+    """Return whether a subscription's messages can be members of job sets."""
+    part = in_sets(subscription.source)
+    return part is not None and part.roles.member
+
+
+def check_can_be_member(select: Filter, subscription: AnySubscription) -> None:
+    """Raise `ValueError` if a filter names a job set, but none of the subscription's messages can be in one."""
+    if select.member_of is not None and not has_members(subscription):
+        raise ValueError(
+            f"{subscription.name!r} is not declared with member=True, so none of its messages is a member of set "
+            f"{select.member_of!r}; nothing was changed. Choose another job. A waiting closing job has the name of its "
+            "set as its unique key"
+        )
 
 
 def has_no_condition(select: Filter) -> bool:
@@ -220,13 +248,18 @@ def query_of(select: Filter) -> JobQuery:
         for each in select.ids:
             ids.update(_spellings(each))
     return JobQuery(
-        ids=ids, key=select.key, unique_key=select.unique_key, state=select.state, contains=bytes(select.contains)
+        ids=ids,
+        key=select.key,
+        unique_key=select.unique_key,
+        state=select.state,
+        contains=bytes(select.contains),
+        member_of=select.member_of,
     )
 
 
 def needs_whole_job(select: Filter) -> bool:
     """Return whether a filter has conditions that `query_of` leaves out, so that each job must be read."""
-    rest = attrs.evolve(select, ids=None, key=None, unique_key=None, state=None, contains=b"")
+    rest = attrs.evolve(select, ids=None, key=None, unique_key=None, state=None, contains=b"", member_of=None)
     return rest != Filter()
 
 
@@ -240,7 +273,11 @@ def _time(message: DeadMessage | WaitingJob) -> datetime | None:
 
 def _due_time(message: DeadMessage | WaitingJob) -> datetime | None:
     """Return when a job became or will become due. A time that only means "at once" does not tell its age."""
-    if isinstance(message, DeadMessage) or message.due is None or message.due < EARLIEST_REAL_TIME:
+    if isinstance(message, DeadMessage):
+        return None
+    if message.state == "parked":  # It is certainly not due yet.
+        return datetime.max.replace(tzinfo=UTC)
+    if message.due is None or message.due < EARLIEST_REAL_TIME:
         return None
     return message.due
 

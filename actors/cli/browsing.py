@@ -14,12 +14,14 @@ import trio
 
 from actors.admin import DeadMessage, Filter, Report, WaitingJob
 from actors.admin.passes import ignore
+from actors.admin.selection import has_members
 from actors.cli.filters import Selection, filter_of
 from actors.cli.signals import escalating
 from actors.cli.summary import Group, Summary
 from actors.cli.terminal import BROKER, FAILED, INCOMPLETE, Terminal, escape
 from actors.subscription import AnySubscription
 from links.errors import LinkError
+from links.set_store import SetProgress
 
 Operation: TypeAlias = Callable[..., Awaitable[Report]]
 """A method of `DeadLetters` or `Jobs` that makes a pass."""
@@ -92,6 +94,7 @@ class Browsing:
         terminal = self.terminal
         summary = Summary()
         rows: list[Sequence[object]] = []
+        sets: list[str | None] = []
 
         def visit(message: DeadMessage | WaitingJob) -> None:
             if self.options["summary"]:
@@ -100,6 +103,7 @@ class Browsing:
                 self._json(message)
             else:
                 rows.append(self.view.row(message))
+                sets.append(_set_cell(message))
 
         limit = self.options["limit"]
         if limit is None and not self.options["summary"]:
@@ -112,6 +116,8 @@ class Browsing:
                 self._json(group)
         elif not report.matched:
             terminal.line(f"No {self.view.noun}s match ({report.scanned} examined).")
+        elif any(sets):
+            terminal.table([*self.view.headings, "Set"], ([*row, cell] for row, cell in zip(rows, sets, strict=True)))
         elif rows:
             terminal.table(self.view.headings, rows)
         else:
@@ -120,8 +126,21 @@ class Browsing:
             terminal.note("info", f"listed the first {limit}; --limit 0 lists all")
         return self._conclude(report)
 
-    def show(self, scan: Operation, message_id: str, advice: str = "") -> int:
-        """Write one message in full. `advice` ends the error if there is none with this id."""
+    def show(
+        self,
+        scan: Operation,
+        message_id: str,
+        advice: str = "",
+        count_members: Callable[[str], SetProgress | None] | None = None,
+    ) -> int:
+        """Write one message in full.
+
+        Args:
+            scan: Searches for the message.
+            message_id: Its id.
+            advice: The end of the error if there is no message with this id.
+            count_members: Returns the progress of the set that the message closes, or None if that failed.
+        """
         terminal = self.terminal
         found: list[DeadMessage | WaitingJob] = []
         select = Filter(ids=[message_id], any_origin=True)
@@ -130,14 +149,22 @@ class Browsing:
             terminal.note("error", f"found no {self.view.noun} with the id {message_id!r}{advice}")
             return self._conclude(report) or FAILED
         [message] = found
+        code = 0
+        progress = None
+        if message.after is not None and count_members is not None:
+            progress = count_members(message.after)
+            if progress is None:
+                code = INCOMPLETE
         if terminal.as_json:
-            self._json(message)
-            return 0
-        fields = [(label, value) for label, value in self.view.fields(message) if value]
+            counts = {} if progress is None else {"progress": attrs.asdict(progress)}
+            self._json(message, **counts)
+            return code
+        labelled = [*self.view.fields(message), *_set_fields(message, progress)]
+        fields = [(label, value) for label, value in labelled if value]
         terminal.table(("", ""), [*fields, *sorted(message.headers.items())])
         for line in (b"", *message.body.split(b"\n")):
             terminal.line(line)
-        return 0
+        return code
 
     def change(self, method: Operation, action: Action, selection: Selection) -> int:
         """Change the selected messages and write the counts, also if a signal or an error ends the pass."""
@@ -239,6 +266,19 @@ def choose(
     return found[0]
 
 
+def worth_listing(subscriptions: Sequence[AnySubscription], options: Mapping[str, Any]) -> Sequence[AnySubscription]:
+    """Return those subscriptions that a list without `--subscription` covers. Raises `UsageError`."""
+    if options["member_of"] is None:
+        return subscriptions
+    members = [each for each in subscriptions if has_members(each)]
+    if not members:
+        raise click.UsageError(
+            "--member-of needs a job that is declared with member=True, but none of these is: "
+            f"{', '.join(each.name for each in subscriptions)}. Name one with --subscription, or call app.add(job)"
+        )
+    return members
+
+
 def run_pass(
     terminal: Terminal, title: str, operation: Operation, watch: Callable[[Report], object] = ignore
 ) -> Report:
@@ -305,6 +345,17 @@ def _cause(error_type: str | None, reason: str | None) -> str | None:
 def _group_row(group: Group) -> Sequence[object]:
     cause = _cause(group.error_type, group.reason)
     return group.count, group.state, group.example, cause, ", ".join(group.workers) or None
+
+
+def _set_cell(message: DeadMessage | WaitingJob) -> str | None:
+    """Name the set that a message is a member of and the set that it closes, for a list."""
+    closes = None if message.after is None else f"closes {message.after}"
+    return "; ".join(filter(None, (message.member_of, closes))) or None
+
+
+def _set_fields(message: DeadMessage | WaitingJob, progress: SetProgress | None) -> Sequence[tuple[str, object]]:
+    members = None if progress is None else f"{progress.waiting} left, {progress.failed} failed"
+    return [("Member of set", message.member_of), ("Closes set", message.after), ("Its members", members)]
 
 
 def body_cell(body: bytes) -> str:

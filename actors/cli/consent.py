@@ -120,7 +120,7 @@ def count_by_depth(selection: Selection, depth: int) -> Count:
 def _fingerprint(message: DeadMessage | WaitingJob) -> int:
     """Return a number that tells a message from a later one with the same id, and is small enough to keep millions."""
     if isinstance(message, WaitingJob):
-        return hash((message.id, message.body, message.key, message.unique_key))
+        return hash((message.id, message.body, message.key, message.unique_key, message.member_of))
     return hash((message.id, message.body, message.key, message.failed_at))
 
 

@@ -13,7 +13,18 @@ from actors.admin import DeadLetters, DeadMessage
 from actors.admin.dead_letters import are_read_in_place
 from actors.admin.selection import has_no_condition
 from actors.cli.application import Application, consumed_names, load, subscriptions_of, with_application
-from actors.cli.browsing import Action, Browsing, Operation, View, body_cell, cause_cell, choose, list_each, time_cell
+from actors.cli.browsing import (
+    Action,
+    Browsing,
+    Operation,
+    View,
+    body_cell,
+    cause_cell,
+    choose,
+    list_each,
+    time_cell,
+    worth_listing,
+)
 from actors.cli.consent import WHOLE_QUEUE, Consent, Count, consent_for, count_by_depth, count_by_dry_run, get_consent
 from actors.cli.filters import (
     CHANGES,
@@ -55,7 +66,7 @@ def _fields(message: DeadMessage) -> Sequence[tuple[str, object]]:
     return [
         ("ID", message.id),
         ("Key", message.key),
-        ("Unique key", message.unique_key),
+        ("Unique key", message.unique_key if message.after is None else None),
         ("Priority", message.priority),
         ("Unreadable", message.unreadable),
         ("Failed in worker", worker_of(message.failure)),
@@ -195,10 +206,10 @@ def list_command(terminal: Terminal, application: Application, **options: Any) -
         browsing, scan = _open_to_read(terminal, application, {**options, "name": name})
         return browsing.list(scan)
 
-    names = [each.name for each in _defaults(application) if each.policy.dead_letter is not None]
-    if options["name"] is not None or options["source"] is not None or len(names) <= 1:
+    listed = [each for each in _defaults(application) if each.policy.dead_letter is not None]
+    if options["name"] is not None or options["source"] is not None or len(listed) <= 1:
         return list_one(options["name"])
-    return list_each(terminal, names, list_one)
+    return list_each(terminal, [each.name for each in worth_listing(listed, options)], list_one)
 
 
 @dead.command()

@@ -31,6 +31,7 @@ _PLAIN_CONDITIONS: Final = (
     "due_since",
     "due_before",
     "schedule",
+    "member_of",
 )
 """The options whose values are passed to `Filter` unchanged, under the same names."""
 
@@ -63,6 +64,13 @@ def _text(text: str) -> str:
 def _schedule_name(text: str) -> str:
     if not text:
         raise click.BadParameter("give the name of a schedule")
+    return text
+
+
+def set_name(text: str) -> str:
+    """Parse the value of an option that names a job set."""
+    if not text:  # It is probably an unset shell variable.
+        raise click.BadParameter("it is empty; give the name of a job set")
     return text
 
 
@@ -139,6 +147,7 @@ FILTERS = (
     click.option("--contains", type=_text, multiple=True, metavar="TEXT", help="The body contains this. Repeatable."),
     click.option("--header", "headers", type=_header, multiple=True, metavar="NAME=VALUE", help="Repeatable."),
     click.option("--key", help="This ordering or partition key."),
+    click.option("--member-of", type=set_name, metavar="SET", help="The members of this job set."),
 )
 JOB_FILTERS = (
     click.option("--state", type=click.Choice(JOB_STATES), help="Only jobs in this state."),

@@ -9,12 +9,23 @@ from typing import Any, Final
 
 import attrs
 import click
+import trio
 
-from actors.admin import Filter, Jobs, Report, WaitingJob
-from actors.admin.selection import has_no_condition
+from actors.admin import Filter, Jobs, JobSet, Report, SetProgress, WaitingJob
+from actors.admin.selection import has_members, has_no_condition
 from actors.admin.ticks import queue_identity, tick_queues
 from actors.cli.application import Application, inventory_of, subscriptions_of, with_application
-from actors.cli.browsing import Action, Browsing, View, body_cell, cause_cell, choose, list_each, time_cell
+from actors.cli.browsing import (
+    Action,
+    Browsing,
+    View,
+    body_cell,
+    cause_cell,
+    choose,
+    list_each,
+    time_cell,
+    worth_listing,
+)
 from actors.cli.consent import WHOLE_QUEUE, Consent, consent_for, count_by_dry_run, get_consent
 from actors.cli.filters import (
     CHANGES,
@@ -29,8 +40,12 @@ from actors.cli.filters import (
 from actors.cli.summary import worker_of
 from actors.cli.terminal import USAGE, Terminal
 from actors.subscription import AnySubscription
+from links.errors import LinkError
+from links.set_store import in_sets
 
 _RUN_NOW: Final = Action("run-now", "bring forward", "Brought forward", "Bring forward", "skipped", "would be skipped")
+_WAKE: Final = Action("run-now", "wake", "Woke", "Wake", "skipped", "would be skipped")
+"""What `run-now` does to closing jobs, which it cannot make run."""
 _DELETE: Final = Action("delete", "delete", "Deleted", "Permanently delete", "skipped", "would be skipped")
 _FINDS_SCHEDULED: Final = (
     "the filter also selects jobs that are scheduled for later, whose due times will be lost; choose with "
@@ -41,6 +56,14 @@ _TICK_RUNS_EARLY: Final = (
 )
 _TICK_IS_DELETED: Final = (
     "is deleted, so the tick still runs at its time; to prevent that, first deploy without the schedule"
+)
+_STILL_WAITS: Final = (
+    "a closing job still waits for the members of its set, and is parked again if any is left; `jobs show` counts "
+    "them, and `jobs list --member-of` lists them"
+)
+_SET_CLOSES: Final = (
+    "a deleted member counts as ended, so its set's closing job runs once no member is left; to cancel the set, first "
+    "delete that job, whose --unique-key is the name of the set"
 )
 _HANDLERS_GO_ON: Final = (
     "deleting a running job does not stop it at once: an async handler is cancelled when its worker next renews the "
@@ -60,7 +83,7 @@ def _fields(job: WaitingJob) -> Sequence[tuple[str, object]]:
         ("Due (UTC)", time_cell(job.due)),
         ("Finished (UTC)", time_cell(job.finished_at)),
         ("Key", job.key),
-        ("Unique key", job.unique_key),
+        ("Unique key", job.unique_key if job.after is None else None),
         ("Priority", job.priority),
         ("Unreadable", job.unreadable),
     ]
@@ -116,7 +139,8 @@ jobs.command_class = StrictCommand
 def list_command(terminal: Terminal, application: Application, **options: Any) -> int:
     """List unfinished jobs, or count them by state and cause.
 
-    Without --subscription, this lists those of every queue table. A retry that is due counts as ready.
+    Without --subscription, this lists those of every queue table. A retry that is due counts as ready. A closing job is
+    parked while it waits for its set.
     """
     subscriptions = subscriptions_of(application)
     unsuitable: list[str] = []
@@ -135,8 +159,9 @@ def list_command(terminal: Terminal, application: Application, **options: Any) -
 
     if options["name"] is not None or len(subscriptions) <= 1:
         return list_one(options["name"])
-    code = list_each(terminal, [each.name for each in subscriptions], list_if_suitable)
-    return USAGE if len(unsuitable) == len(subscriptions) else code
+    names = [each.name for each in worth_listing(subscriptions, options)]
+    code = list_each(terminal, names, list_if_suitable)
+    return USAGE if len(unsuitable) == len(names) else code
 
 
 @jobs.command()
@@ -146,12 +171,30 @@ def list_command(terminal: Terminal, application: Application, **options: Any) -
 def show(terminal: Terminal, application: Application, *, job_id: str, **options: Any) -> int:
     """Show one job in full, with its latest failure.
 
-    A finished job is shown too, if its table has a processed_at column.
+    For a closing job, this counts the members of its set that are left, and those that have failed. A finished job is
+    shown too, if its table has a processed_at column.
     """
     subscription = choose(subscriptions_of(application), options["name"])
     scan = partial(_scan_also_finished, Jobs(subscription))
     advice = "; it may have finished or become a dead letter, so try `dead show`, and search the workers' logs"
-    return Browsing(terminal, subscription.name, _VIEW, options).show(scan, job_id, advice)
+    count_members = partial(_count_members, terminal, subscription)
+    return Browsing(terminal, subscription.name, _VIEW, options).show(scan, job_id, advice, count_members)
+
+
+def _count_members(terminal: Terminal, subscription: AnySubscription, name: str) -> SetProgress | None:
+    """Return the progress of a set that one of the subscription's jobs closes. If that fails, warn and return None."""
+    part = in_sets(subscription.source)
+    assert part is not None  # noqa: S101 -- only a queue of closing jobs has jobs that close a set
+    try:
+        return trio.run(JobSet(part.store, name).progress)
+    except LinkError as error:
+        terminal.note("warning", f"incomplete: the members of set {name!r} were not counted: {error}")
+        return None
+
+
+def _closes_sets(subscription: AnySubscription) -> bool:
+    part = in_sets(subscription.source)
+    return part is not None and part.roles.closing
 
 
 async def _scan_also_finished(queue: Jobs, visit: Callable[[WaitingJob], object], select: Filter, **how: Any) -> Report:
@@ -171,6 +214,8 @@ def run_now(terminal: Terminal, application: Application, **options: Any) -> int
 
     They keep their attempts and priorities. In an ordered or FIFO table, they wait for their turn. For the whole queue,
     this asks first. It also asks if it finds scheduled jobs other than by --id, --unique-key or --state scheduled.
+
+    A closing job still waits for the members of its set.
     """
     subscription = choose(subscriptions_of(application), options["name"])
     browsing = Browsing(terminal, subscription.name, _VIEW, options)
@@ -178,6 +223,10 @@ def run_now(terminal: Terminal, application: Application, **options: Any) -> int
     selection = selection_of(options)
     select = selection.select
     _warn_of_schedules(terminal, _schedules_of(application, subscription), select, _TICK_RUNS_EARLY)
+    action = _RUN_NOW
+    if _closes_sets(subscription):
+        action = _WAKE
+        terminal.note("warning", _STILL_WAITS)
 
     is_whole_queue = has_no_condition(select)
     if is_whole_queue:
@@ -190,9 +239,9 @@ def run_now(terminal: Terminal, application: Application, **options: Any) -> int
     if consent is not Consent.GIVEN:
         count = count_by_dry_run(browsing, method, selection)
         if is_whole_queue or count.states["scheduled"]:
-            get_consent(browsing, consent, _RUN_NOW, select, count, why_wide=why_wide)
+            get_consent(browsing, consent, action, select, count, why_wide=why_wide)
         selection = count.selection
-    return browsing.change(method, _RUN_NOW, selection)
+    return browsing.change(method, action, selection)
 
 
 @jobs.command()
@@ -216,6 +265,8 @@ def delete(terminal: Terminal, application: Application, *, even_running: bool, 
     _warn_of_schedules(terminal, _schedules_of(application, subscription), select, _TICK_IS_DELETED)
     if even_running:
         terminal.note("warning", _HANDLERS_GO_ON)
+    if select.member_of is not None and has_members(subscription):
+        terminal.note("warning", _SET_CLOSES)
 
     why_wide = WHOLE_QUEUE if has_no_condition(select) and not options["everything"] else None
     consent = consent_for(browsing, is_wide=why_wide is not None, needs_yes=True)

@@ -16,12 +16,13 @@ from actors.app.building import check_message_options
 from actors.app.placement import Placement
 from actors.cli.application import Application, with_application
 from actors.cli.browsing import run_pass
-from actors.cli.filters import SECONDS_PER_UNIT, SUBSCRIPTION, StrictCommand
+from actors.cli.filters import SECONDS_PER_UNIT, SUBSCRIPTION, StrictCommand, set_name
 from actors.cli.message_input import validated
 from actors.cli.terminal import INCOMPLETE, Terminal
 from links.abc import JobQueue
-from links.job import Job
+from links.job import Job, set_roles
 from settlement.delivery import OutgoingMessage, check_message, check_unique_key
+from settlement.sets import check_publish
 
 _FATE_LABELS: Final = {Fate.CONFIRMED: "confirmed", Fate.IN_DOUBT: "in doubt", Fate.UNPUBLISHED: "not published"}
 
@@ -58,6 +59,8 @@ def _header(text: str) -> tuple[str, bytes]:
 @click.option("--delay", type=_delay, metavar="DURATION", help="Postpone delivery by seconds, or by 30m, 2h or 7d.")
 @click.option("--unique-key", type=_key, metavar="KEY", help="Skip the message if one in the queue has this key.")
 @click.option("--priority", type=int, help="Lower values are handled first.")
+@click.option("--member-of", type=set_name, metavar="SET", help="Make it a member of this job set.")
+@click.option("--after", type=set_name, metavar="SET", help="Make it the closing job of this job set.")
 @click.option("--dry-run", is_flag=True, help="Only validate and count, without connecting.")
 def publish(terminal: Terminal, application: Application, *, message: str, dry_run: bool, **options: Any) -> int:
     """Publish a job, or with - one for each line of standard input.
@@ -77,15 +80,17 @@ def publish(terminal: Terminal, application: Application, *, message: str, dry_r
     template = _template(terminal, job, queue, options)
 
     with validated(terminal, job, message) as spool:
-        if options["unique_key"] is not None and spool.count > 1:
-            raise click.UsageError(
-                f"--unique-key names one message, but the input has {spool.count}, so nothing was published; run one "
-                "command for each"
-            )
+        for option, value in (("--unique-key", options["unique_key"]), ("--after", options["after"])):
+            if value is not None and spool.count > 1:
+                raise click.UsageError(
+                    f"{option} names one message, but the input has {spool.count}, so nothing was published; run one "
+                    "command for each"
+                )
         publication = Publication(
             publisher=queue.publisher,
             template=template,
             unique_key=options["unique_key"],
+            after=options["after"],
             sending=partial(instrumented_sending, application),
             total=spool.count,
             last_line=spool.last_line,
@@ -119,6 +124,7 @@ def _choose_job(jobs: Mapping[str, Job[Any]], name: str | None) -> Job[Any]:
 
 def _template(terminal: Terminal, job: Job[Any], queue: JobQueue, options: Mapping[str, Any]) -> OutgoingMessage:
     """Validate the options, and return a message that has them but no body. Raises `ValueError` and `UsageError`."""
+    _check_set_options(job, options)
     given = [name for name in ("delay", "priority", "unique_key") if options[name] is not None]
     check_message_options(job, queue.publisher.broker, given)
     if options["unique_key"] is not None:
@@ -133,9 +139,26 @@ def _template(terminal: Terminal, job: Job[Any], queue: JobQueue, options: Mappi
         terminal.note("info", f"left out the header {name}, which describes earlier attempts")
         del headers[name]
 
-    template = OutgoingMessage(b"", headers, options["key"], options["delay"], priority=options["priority"])
-    check_message(template, priorities=True)
+    template = OutgoingMessage(
+        b"", headers, options["key"], options["delay"], priority=options["priority"], member_of=options["member_of"]
+    )
+    check_message(template, priorities=True, sets=True)
     return template
+
+
+def _check_set_options(job: Job[Any], options: Mapping[str, Any]) -> None:
+    """Raise `UsageError` for each misuse of job sets that `App.publish` refuses."""
+    try:
+        check_publish(
+            job.name,
+            set_roles(job),
+            member_of=options["member_of"],
+            after=options["after"],
+            is_delayed=options["delay"] is not None,
+            unique_key=options["unique_key"],
+        )
+    except ValueError as error:
+        raise click.UsageError(f"{error}. In this command, sets are named with --member-of and --after") from None
 
 
 def _write_result(terminal: Terminal, job: Job[Any], publication: Publication, *, dry_run: bool) -> None:

@@ -53,7 +53,7 @@ _FAMILIES = {
     "state": ("gauge", "Always 1. The labels give the subscription's state and the reason for it."),
     "oldest_handler_seconds": ("gauge", "How long the longest-running handler has run; 0 if none is running."),
     "queue_ready": ("gauge", "Messages in the queue that can be delivered now."),
-    "queue_delayed": ("gauge", "Messages in the queue that are not due yet."),
+    "queue_delayed": ("gauge", "Messages in the queue that are not due yet, or that wait for a job set."),
     "queue_in_flight": ("gauge", "Messages in the queue that any consumer holds."),
     "queue_oldest_age_seconds": ("gauge", "How long the oldest ready message had waited; 0 if none was ready."),
     "queue_sample_age_seconds": ("gauge", "Time since the queue was counted."),

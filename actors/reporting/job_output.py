@@ -112,7 +112,7 @@ def _json_lines(lines: Sequence[Line]) -> str:
 
 
 def _arguments(line: Line) -> tuple[object, ...]:
-    """Return the arguments of `_TEMPLATE`. The id and the keys are users' text, so none may break the line."""
+    """Return the arguments of `_TEMPLATE`. The id, the keys and the set are users' text, so none may break the line."""
     call, received, outcome = line
     delivery = received.delivery
     shown_id = delivery.id if delivery.id.isprintable() else repr(delivery.id)
@@ -121,6 +121,8 @@ def _arguments(line: Line) -> tuple[object, ...]:
         details += f", key {delivery.key!r}"
     if received.unique_key is not None:
         details += f", unique key {received.unique_key!r}"
+    if delivery.member_of is not None:
+        details += f", member of {delivery.member_of!r}"
     if call.error_type is not None:
         details += f", error {call.error_type}"
     return call.subscription, shown_id, delivery.attempt, outcome, call.seconds, details
@@ -135,6 +137,7 @@ def _fields(line: Line) -> dict[str, object]:
         "attempt": delivery.attempt,
         "key": delivery.key,
         "unique_key": received.unique_key,
+        "member_of": delivery.member_of,
         "duration": round(call.seconds, 6),
         "outcome": outcome,
         "error_type": call.error_type,

@@ -18,7 +18,7 @@ __all__ = ["JOB_LOGGER", "json_fields", "named_in_log", "naming_calls"]
 JOB_LOGGER: Final = f"{log.name}.jobs"
 """The name of the logger that writes a line for each delivery of each handler call."""
 _OWN_FIELDS: Final = ("subscription", "delivery_id", "attempt")
-_JOB_FIELDS: Final = (*_OWN_FIELDS, "key", "unique_key", "duration", "outcome", "error_type")
+_JOB_FIELDS: Final = (*_OWN_FIELDS, "key", "unique_key", "member_of", "duration", "outcome", "error_type")
 _BLANK_RECORD: Final = logging.LogRecord("", logging.NOTSET, "", 0, "", None, None)
 _STANDARD_ATTRIBUTES: Final = frozenset({*vars(_BLANK_RECORD), "message", "asctime"})
 

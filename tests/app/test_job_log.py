@@ -245,6 +245,7 @@ def test_run_writes_the_fields_as_json_at_any_log_level(name, tmp_path):
         "attempt": 1,
         "key": "customer 42",
         "unique_key": None,
+        "member_of": None,
         "outcome": "acked",
         "error_type": None,
     }

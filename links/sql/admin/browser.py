@@ -104,15 +104,16 @@ class TableBrowser(Browser):
 
     Rows are read in id order, because generated ids give the order of publishing, which retries with jitter have not
     disturbed. If any id is not a positive integer, or has been replaced, rows are read by due time if they all have
-    one.
+    one. With `member_of`, only the members of that job set are read, through their index.
     """
 
-    def __init__(self, dead: Rows) -> None:
+    def __init__(self, dead: Rows, member_of: str | None = None) -> None:
         self._dead = dead
+        self._member_of = member_of
         self._catalog = dead.database.dialect.catalog
         self._reader = RowReader(attrs.evolve(cast("Any", dead.table), row=None), dead.name, Policy())
-        self._bounds: dict[str, Any] = {"group": dead.group}
-        """The query parameters: the group, and the sort values of the last row and of the latest row sorted so far.
+        self._bounds: dict[str, Any] = {"group": dead.group, "member_of": member_of}
+        """The query parameters: the group, the set, and the sort values of the last row and of the latest one sorted.
 
         Those values are named `last0` and `after0`, and for a second sort column `last1` and `after1`.
         """
@@ -132,6 +133,10 @@ class TableBrowser(Browser):
         """Read the dead letters' schema into `_reads`. `_queue` is the same until `_refresh` reads a replay's queue."""
         reads = self._reads = self._queue = await self._dead.statements(session)
         self._where = all_of(reads.unfinished, null_or_past(reads.locked_until) if reads.locked_until else None)
+        self._from_scope = f"FROM {reads.schema.sql} AS j WHERE {reads.unfinished}"
+        if self._member_of is not None and (column := reads.member_of):
+            members = all_of(reads.unfinished, column.equals("member_of"))
+            self._from_scope = f"FROM {reads.schema.by_index(column.name, 'j')} WHERE {members}"
 
     async def start(self, session: Session) -> None:
         """Count the dead letters, choose their order, and find the last row, at which reading will stop."""
@@ -142,7 +147,7 @@ class TableBrowser(Browser):
         unordered = f"{reads.id.ref} <= 0{renumbered}" if reads.id.integer else "1 = 1"
         counted = ("1 = 1", self._where, f"{due.sql} IS NULL" if due else "1 = 1", unordered)
         counts = ", ".join(f"COUNT(CASE WHEN {each} THEN 1 END)" for each in counted)
-        query = f"SELECT {counts} FROM {reads.schema.sql} AS j WHERE {reads.unfinished}"
+        query = f"SELECT {counts} {self._from_scope}"
         ((stored, self.total, undated, by_time),) = (await session.execute(query, self._bounds)).rows
 
         if stored > self.total:
@@ -160,7 +165,7 @@ class TableBrowser(Browser):
         columns = ", ".join([*(each.time.exact(each.ref) for each in times), key.as_id])
         order = ", ".join(f"{each.ref} {direction}" for each in self._order)
         where = all_of(self._where, *conditions)
-        return f"SELECT {columns} FROM {self._reads.schema.sql} AS j WHERE {where} ORDER BY {order} LIMIT {limit}"
+        return f"SELECT {columns} {self._from_scope} AND {where} ORDER BY {order} LIMIT {limit}"
 
     def _beyond(self, name: str) -> str:
         """Return a condition for the rows that come after the one whose values are bound under this name."""

@@ -7,7 +7,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from links.sql.model.schema import Column
-from links.sql.model.statements import Statements, all_of, null_or_past
+from links.sql.model.statements import Statements, all_of, null_or_past, parked
 from links.sql.table import keys_take_turns
 from links.waiting import JOB_STATES, JobQuery
 from settlement.sql import CAUSE_HEADER
@@ -43,7 +43,7 @@ class JobConditions:
             self.is_not_running = null_or_past(reads.locked_until)
         self.state = self._state(query)
         # A collation can make different texts equal.
-        self.is_exact = query.ids is None and query.key is None and query.unique_key is None
+        self.is_exact = all(each is None for each in (query.ids, query.key, query.unique_key, query.member_of))
 
         self.ids: list[Any] | None = None
         if query.ids is not None:
@@ -53,6 +53,8 @@ class JobConditions:
         wanted: list[str] = []
         if query.unique_key is not None:
             scope.append(self._equals("unique_key", query.unique_key))
+        if query.member_of is not None:
+            scope.append(self._equals("member_of", query.member_of))
         if query.key is not None:
             has_key = self._equals("partition_key", query.key)
             if keys_take_turns(table):  # Only such a table has an index on its keys.
@@ -72,6 +74,7 @@ class JobConditions:
         self.wanted = all_of(*wanted)
 
     def _state(self, query: JobQuery) -> str:
+        """Return the expression for a row's state, and add its parameters."""
         if query.state == "finished":  # The statements of such a query select no other rows.
             return str(JOB_STATES.index("finished"))
         reads = self._reads
@@ -79,9 +82,14 @@ class JobConditions:
         if reads.headers:  # A retry need not use an attempt.
             has_failed += f" OR {reads.headers.has_text(_START_OF_CAUSE)}"
         is_due = null_or_past(reads.retry_after) if reads.retry_after else "1 = 1"
+        is_parked = "1 = 0"
+        if reads.table.closing and reads.retry_after:
+            is_parked, values = parked(reads.retry_after, "parked")
+            self.parameters |= values
         return (
             f"(CASE WHEN {self.is_running} THEN {JOB_STATES.index('running')} "
             f"WHEN {is_due} THEN {JOB_STATES.index('ready')} "
+            f"WHEN {is_parked} THEN {JOB_STATES.index('parked')} "
             f"WHEN {has_failed} THEN {JOB_STATES.index('retrying')} "
             f"ELSE {JOB_STATES.index('scheduled')} END)"
         )
@@ -94,7 +102,7 @@ class JobConditions:
             raise ValueError(
                 f"table {table.name!r} has no {role} column; nothing was changed. Select its jobs by id or content"
             )
-        if role == "unique_key" and column.binary:
+        if role in ("unique_key", "member_of") and column.binary:
             self.parameters[role] = text  # Publishers bind it as text, and it is never shown in hexadecimal.
         else:
             self.parameters[role] = self._stored(column, text, "a key")

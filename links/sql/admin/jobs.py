@@ -1,6 +1,6 @@
 """List, hasten and delete the unfinished rows of a queue table, while workers consume it.
 
-A query for ids or for a unique key is a lookup. Any other walks along the ids, a stretch at a time, so that no
+A query for ids, a unique key or a job set is a lookup. Any other walks along the ids, a stretch at a time, so that no
 statement takes long. The server returns only the ids that meet the query. Reading takes no locks.
 
 A change locks its rows and checks the query again in the same statement. It skips rows that are locked or leased, as a
@@ -53,7 +53,8 @@ class TableJobs(JobBrowser):
         self._queue = queue
         self._reads = reads
         self._conditions = JobConditions(reads, query)
-        self._is_lookup = query.ids is not None or query.unique_key is not None
+        self._is_lookup = any(each is not None for each in (query.ids, query.unique_key, query.member_of))
+        self._is_by_set = query.member_of is not None and query.unique_key is None
         self._reader = RowReader(attrs.evolve(cast("Any", queue.table), row=None), queue.name, Policy())
         self._from_scope = f"FROM {reads.schema.sql} AS j WHERE {self._conditions.scope}"
         self._from_ids = f"FROM {reads.schema.by_key(queue.table.id)} WHERE {reads.by_ids} AND {reads.unfinished}"
@@ -95,11 +96,16 @@ class TableJobs(JobBrowser):
             [(self._last,)] = rows
 
     async def _look_up(self, session: Session) -> list[Any]:
-        """Return the sorted ids of the unfinished rows that have the query's ids or unique key."""
-        select = f"SELECT {self._reads.id.as_id}"
+        """Return the sorted ids of the unfinished rows that have the query's ids, unique key or set."""
+        reads = self._reads
+        select = f"SELECT {reads.id.as_id}"
         ids = self._conditions.ids
         rows: list[Any] = []
-        if ids is None:
+        if ids is None and self._is_by_set and reads.member_of:
+            members = f"{select} FROM {reads.schema.by_index(reads.member_of.name, 'j')} WHERE {self._conditions.scope}"
+            catalog = self._queue.database.dialect.catalog
+            rows += (await catalog.through_indexes(session, (members, self._conditions.parameters))).rows
+        elif ids is None:
             rows += await self._select(session, f"{select} {self._from_scope}")
         else:
             for start in range(0, len(ids), _STRETCH):
@@ -180,7 +186,7 @@ class TableJobs(JobBrowser):
                 id=delivery.id,
                 state=state,
                 attempt=attempt,
-                due=_time_of(reads.retry_after, due),
+                due=None if state == "parked" else _time_of(reads.retry_after, due),
                 key=delivery.key,
                 unique_key=received.unique_key,
                 body=delivery.body,
@@ -189,6 +195,8 @@ class TableJobs(JobBrowser):
                 unreadable=None if received.unreadable is None else str(received.unreadable),
                 finished_at=_time_of(reads.processed_at, finished_at),
                 priority=priority_number(priority),
+                member_of=delivery.member_of,
+                after=delivery.after,
             )
         return jobs
 
@@ -313,4 +321,4 @@ def _time_of(column: Column | None, selected: object) -> datetime | None:
 
 
 def _content(job: WaitingJob) -> object:
-    return job.body, job.headers, job.key, job.unique_key, job.failure, job.due
+    return job.body, job.headers, job.key, job.unique_key, job.member_of, job.failure, job.due

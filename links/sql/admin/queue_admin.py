@@ -145,7 +145,12 @@ class TableAdmin(Rows, HasWaitingJobs, HasKeyLimits):
         return dead
 
     async def browser(self) -> Browser:
-        browser = TableBrowser(self)
+        return await self._started(TableBrowser(self))
+
+    async def browse_dead_members(self, name: str) -> Browser:
+        return await self._started(TableBrowser(self, name))
+
+    async def _started(self, browser: TableBrowser) -> Browser:
         await self.call(browser.start, f"cannot read {self.name!r}")
         return browser
 
