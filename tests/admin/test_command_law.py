@@ -46,10 +46,10 @@ from settlement import DeadLetter, RetryAfter
 
 broker = SqlBroker({url!r}, poll_interval=0.05)
 app = App(broker)
-ORDERS = Job("orders", str, unique_key=True)
+ORDERS = Job("orders", str, unique_key=True, member=True)
 MAIL = Job("mail", str)
 app.add(MAIL)
-dead_orders = broker.queue(Table.standard("orders", unique_key=True).renamed("dead_orders"))
+dead_orders = broker.queue(Table.standard("orders", unique_key=True, member=True).renamed("dead_orders"))
 
 errors = {{}}
 
@@ -62,7 +62,7 @@ async def ship(delivery):
 """
 FIRST_ID = 1_000_000
 """The staged rows have even ids from here on, so that later rows can have ids between them, as random ids would."""
-COLUMNS = "body, headers, partition_key, attempt, due, locked_until"
+COLUMNS = "body, headers, partition_key, attempt, due, locked_until, member_of"
 
 
 @attrs.frozen
@@ -76,6 +76,13 @@ class Row:
     error: type | None = None
     unique_key: str | None = None
     hours_waited: int = 0
+
+    @property
+    def member_of(self):
+        """Some rows are in no set, and the names of the two sets differ only in case."""
+        if "lamp" in self.text:
+            return "album" if "red" in self.text else "ALBUM"
+        return None
 
     @property
     def id(self):
@@ -176,6 +183,7 @@ OPTIONS = {
     "--key": once("--key", "ada", lambda row: row.key == "ada", empty=nothing),
     "--limit": once("--limit", "2"),
     "--max-held": once("--max-held", "1"),
+    "--member-of": once("--member-of", "album", lambda row: row.member_of == "album"),
     "--rate": once("--rate", "10000"),
     "--reason": once("--reason", "blue", lambda row: row.error is not None and "blue" in row.text),
     "--running": flag("--running"),
@@ -185,6 +193,7 @@ OPTIONS = {
         *once("--state", "ready", lambda row: row.state == "ready"),
         Form("--state scheduled", lambda row: row.state == "scheduled"),
         Form("--state running", lambda row: row.state == "running"),
+        nothing("--state parked"),
         refused("--state finished"),
     ],
     "--subscription": [refused("-s ''"), refused("-s mail")],  # Every command line also has `-s orders`.
@@ -367,6 +376,7 @@ async def publish_and_fail(names):
                 key=row.key,
                 headers={"tenant": row.tenant.encode()},
                 unique_key=row.unique_key,
+                member_of=row.member_of,
                 due=datetime.now(UTC) + timedelta(hours=hours, minutes=-1),
             )
 

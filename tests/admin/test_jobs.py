@@ -12,7 +12,8 @@ import pytest
 import trio
 
 from actors import App, Job, connected
-from actors.admin import Filter
+from actors.admin import Filter, depth
+from links.abc import Depth
 from links.errors import OperationFailed
 from links.memory import MemoryBroker
 from links.memory.jobs import MemoryJobs
@@ -454,3 +455,69 @@ async def test_a_broker_is_refused_without_connecting(monkeypatch):
     monkeypatch.delattr("actors.admin.jobs.reaching")
     with pytest.raises(ValueError, match="the broker's own tools"):
         await App(broker_at("amqp://127.0.0.1:1")).jobs(Job("orders", str)).list()
+
+
+PART = Job("part", str, member=True)
+CLOSE = Job("finish", str, closing=True)
+
+
+@pytest.mark.slow
+async def test_a_closing_job_is_parked_and_no_backlog_until_its_set_has_ended(new_broker):
+    app = App(new_broker())
+    app.add(PART)
+    jobs = app.jobs(CLOSE)
+    closed = []
+
+    @app.handle(CLOSE)
+    async def close(delivery):
+        closed.append(delivery.after)
+
+    async def check_parked():
+        [job] = await jobs.list(Filter(state="parked", due_since=datetime.now(UTC)))
+        assert (job.after, job.due, job.attempt, job.failure) == ("album", None, 1, None)
+        assert await jobs.list(Filter(state="scheduled")) == []
+        overdue = await jobs.delete(Filter(due_before=datetime.now(UTC)))
+        assert (overdue.matched, overdue.incomplete) == (0, None)
+        assert await depth(runtime.subscriptions[0].source) == Depth(0, 1, 0, None)
+
+    async with app.open(create=True) as runtime:
+        await app.publish(PART, "", member_of="album")
+        await app.publish(CLOSE, "", after="album")
+        await check_parked()
+        assert (await jobs.run_now(Filter(state="parked"))).done == 1
+        await runtime.wait_for("finish", delayed=1)
+        await check_parked()
+        assert closed == []
+        await app.jobs(PART).delete(Filter(member_of="album"))
+        await until(lambda: closed)
+
+
+@pytest.mark.slow
+async def test_members_are_selected_by_the_exact_name_of_their_set_and_stay_in_it_when_replayed(new_broker):
+    app = App(new_broker())
+    names = ["album", "ALBUM", "album ", "älbum", "alb%m", None]
+    album = Filter(member_of="album")
+
+    @app.handle(PART)
+    async def fail(delivery):
+        return DeadLetter()
+
+    async with app.open(create=True) as runtime:
+        for name in names:
+            await app.publish(PART, "failed", member_of=name)
+            await app.publish(PART, "later", member_of=name, delay=LATER)
+        await runtime.wait_for("part", dead_lettered=len(names))
+
+    for tool in (app.jobs(PART), app.dead_letters(PART)):
+        for name in filter(None, names):
+            assert [each.member_of for each in await tool.list(Filter(member_of=name))] == [name]
+    assert (await app.dead_letters(PART).replay(album)).done == 1
+    assert sorted(await messages(app.jobs(PART), album)) == ["failed", "later"]
+    assert (await app.jobs(PART).delete(album)).done == 2
+    assert Counter(job.member_of for job in await app.jobs(PART).list()) == Counter(names[1:])
+    for tool in (app.jobs(ORDERS), app.dead_letters(ORDERS)):
+        with pytest.raises(ValueError, match="not declared with member=True"):
+            await tool.delete(album)
+    for missing in (None, ""):
+        with pytest.raises(ValueError, match="member_of"):
+            await app.jobs(PART).delete(Filter(member_of=missing))
