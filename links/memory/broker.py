@@ -12,11 +12,12 @@ import trio
 from links.abc import ConnectionState, JobQueue, Publisher, QueueAdmin, SettlementMode, Source
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.limit_store import LimitStore, LocalLimitStore
-from links.memory.admin import MemoryAdmin
 from links.memory.publisher import MemoryPublisher
+from links.memory.sets import AdminWithSets, MemorySets
 from links.memory.source import MemoryQueue
 from links.memory.store import HoldingLink, StoringBroker
 from links.memory.tested import TestedStores
+from links.set_store import InSets, SetStore
 from settlement.aliases import keyword_aliases
 from settlement.attempts import RETRY_HEADER
 from settlement.delays import Native
@@ -24,6 +25,7 @@ from settlement.delivery import OutgoingMessage
 from settlement.memory import Delays
 from settlement.outcomes import Duration
 from settlement.outcomes import seconds as _seconds
+from settlement.sets import SetRoles
 
 __all__ = ["MemoryBroker"]
 
@@ -55,7 +57,7 @@ class MemoryBroker(StoringBroker):
         retry_header: The name of the retry-count header.
     """
 
-    job_options = frozenset({"unique_key", "priority", "fair", "delay", "due", "lease"})
+    job_options = frozenset({"unique_key", "priority", "fair", "member", "closing", "delay", "due", "lease"})
 
     @keyword_aliases(rng="dice")
     def __init__(
@@ -70,6 +72,7 @@ class MemoryBroker(StoringBroker):
         self._refusing = False
         self._broken_connects = 0
         self._limit_stores: dict[str, LimitStore] = {}
+        self._sets = MemorySets(self)
 
     def __repr__(self) -> str:
         return f"<MemoryBroker {self.name}: {self.state.value}, {len(self._stores)} queues>"
@@ -333,7 +336,7 @@ class MemoryBroker(StoringBroker):
 
     def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
         """For the runtime: return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
-        return MemoryAdmin(self.queue(queue.name), self.store(queue.name))
+        return AdminWithSets(self.queue(queue.name), self.store(queue.name))
 
     def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
         """For the runtime: give a job the queue of its name; see `links.abc.Broker.job_queue`."""
@@ -342,14 +345,29 @@ class MemoryBroker(StoringBroker):
             raise ValueError(
                 f"job {name!r} cannot have lease={lease:g}, because its source decides that; pass it to broker.queue(…)"
             )
-        if options.pop("fair", False):  # `Job` refuses this together with a source.
+        fair = options.pop("fair", False)
+        roles = SetRoles(options.pop("member", False), options.pop("closing", False))
+        if roles.closing:
+            self.closing_stores[name] = self.store(name)
+        if fair or any(roles):  # `Job` refuses these together with a source.
+            in_sets = InSets(self._sets, roles) if any(roles) else None
             source = MemoryQueue(
-                self, name, delays=_NATIVE, lease=lease, limit=None, settles=SettlementMode.TOGETHER, fair=True
+                self,
+                name,
+                delays=_NATIVE,
+                lease=lease,
+                limit=None,
+                settles=SettlementMode.TOGETHER,
+                fair=fair,
+                in_sets=in_sets,
             )
         return super().job_queue(name, source or self.queue(name, lease=lease), **options)
 
     def _queues_for_test(self) -> TestedStores:
         return TestedStores(self)
+
+    def _set_store(self) -> SetStore:
+        return self._sets
 
     def _limit_store(self, name: str) -> LimitStore:
         return self._limit_stores.setdefault(name, LocalLimitStore(self, name))

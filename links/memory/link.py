@@ -112,8 +112,8 @@ class MemoryLink(Link[bytes]):
         verdicts: list[Verdict] = [None] * len(settlements)
         release = self.unsettled.pop
         turns = store.turns
-        # Without a log to write or a unique key to free, releasing an accepted message is all that it needs.
-        plain = store.log is None and not store.unique
+        # Without a log to write, a unique key to free or a set to end, releasing an accepted message is enough.
+        plain = store.log is None and not store.unique and not store.has_had_members
         put_back = False
         for index, settlement in enumerate(settlements):
             message = release(settlement.received, None)
@@ -297,7 +297,17 @@ class MemoryLink(Link[bytes]):
         for message in messages:
             body = message.body
             delivery = new_delivery(
-                body, body, message.headers, message.attempt, message.count, source, message.id, message.key
+                body,
+                body,
+                message.headers,
+                message.attempt,
+                message.count,
+                source,
+                message.id,
+                message.key,
+                None,
+                message.member_of,
+                message.after,
             )
             received = Received(delivery, message, expires)
             received.unique_key = message.unique_key
@@ -320,7 +330,7 @@ class MemoryLink(Link[bytes]):
                     message.failure = action.failure
                 self.store.requeue(message, delay=delay, counted=action.counted)
             case Accept() | Reject():
-                self.store.free_key(message)
+                self.store.note_end(message)
             case _:
                 raise TypeError(f"links.memory settles with Accept, PutBack or Reject, not {action!r}")
         if self.store.log is not None:

@@ -30,6 +30,11 @@ class MemoryMessage:
         priority: Lower values are delivered first.
         unique_key: The unique key, while the message has one.
         failure: Why a job of an app was last retried.
+        member_of: The job set that it is a member of, if any.
+        after: The job set that it closes, if any. A dead letter keeps this, although it has no unique key.
+        is_parked: Whether it is a closing job that waits for its set. It is then delayed for an infinite time.
+        has_moved: Whether it is a member that has been dead-lettered or replayed, but is not settled yet. Only the copy
+            then counts in its set's progress.
     """
 
     number: int
@@ -43,6 +48,10 @@ class MemoryMessage:
     priority: int | None = None
     unique_key: str | None = None
     failure: FailureRecord | None = None
+    member_of: str | None = None
+    after: str | None = None
+    is_parked: bool = False
+    has_moved: bool = False
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -55,8 +64,8 @@ class MemoryMessage:
         self.attempt = attempt(self.copies, self.count)
 
     def as_outgoing(self) -> OutgoingMessage:
-        """Return the body, headers, key and priority as an `OutgoingMessage`."""
-        return OutgoingMessage(self.body, self.headers, self.key, priority=self.priority)
+        """Return the body, headers, key, priority and set as an `OutgoingMessage`."""
+        return OutgoingMessage(self.body, self.headers, self.key, priority=self.priority, member_of=self.member_of)
 
 
 class HoldingLink(Protocol):

@@ -24,7 +24,7 @@ class MemoryPublisher(SchedulingPublisher):
     """A publisher to an in-memory queue, created by `MemoryBroker.publisher`.
 
     Applications call `publish`, `publish_many` and `send`, or use unique keys with `publish_unique`, `replace` and
-    `cancel`. The runtime uses the other methods for schedules.
+    `cancel`. The runtime uses the other methods for schedules and job sets.
     """
 
     def __init__(self, broker: StoringBroker, name: str) -> None:
@@ -47,6 +47,7 @@ class MemoryPublisher(SchedulingPublisher):
         due: datetime | None = None,
         priority: int | None = None,
         return_id: bool = False,
+        member_of: str | None = None,
     ) -> str | None:
         """Add a message to the queue; see `links.abc.Publisher.publish`.
 
@@ -58,6 +59,7 @@ class MemoryPublisher(SchedulingPublisher):
             due: The earliest delivery time, as a timezone-aware `datetime`. See `MemoryBroker.set_time`.
             priority: Lower values are delivered first. None counts as 0.
             return_id: Whether to return the id.
+            member_of: The name of the job set that the message joins.
 
         Returns:
             With `return_id`, the message's id, as in `Delivery.id`. Otherwise None.
@@ -69,7 +71,7 @@ class MemoryPublisher(SchedulingPublisher):
             Nothing is stored.
         """
         require_trio("publish()")
-        message = OutgoingMessage(body, headers, key, self._delay(delay, due), priority=priority)
+        message = OutgoingMessage(body, headers, key, self._delay(delay, due), priority=priority, member_of=member_of)
         if return_id:
             return await self._write(lambda store: store.add(message).id)
         await self.send(message)
@@ -93,7 +95,7 @@ class MemoryPublisher(SchedulingPublisher):
         outgoing = [each if isinstance(each, OutgoingMessage) else OutgoingMessage(each) for each in messages]
         for number, message in enumerate(outgoing, 1):
             try:
-                check_message(message, priorities=True)
+                check_message(message, priorities=True, sets=True)
             except ValueError as error:
                 raise PublishNotAccepted(f"{self.name!r}, message {number} of {len(outgoing)}: {error}") from None
         if outgoing:
@@ -120,6 +122,7 @@ class MemoryPublisher(SchedulingPublisher):
         delay: Duration | None = None,
         due: datetime | None = None,
         priority: int | None = None,
+        member_of: str | None = None,
     ) -> bool:
         """Add a message, unless one in the queue has its unique key; see `links.sql.SqlPublisher.publish_unique`.
 
@@ -131,6 +134,7 @@ class MemoryPublisher(SchedulingPublisher):
             delay: How long to postpone delivery by trio's clock, as non-negative seconds or a `timedelta`.
             due: The earliest delivery time, as a timezone-aware `datetime`. See `MemoryBroker.set_time`.
             priority: Lower values are delivered first. None counts as 0.
+            member_of: The name of the job set that the message joins. One that has the key already stays in its own.
 
         Returns:
             True if the message was added, or False if the key was in use.
@@ -142,7 +146,8 @@ class MemoryPublisher(SchedulingPublisher):
             Nothing is stored.
         """
         require_trio("publish_unique()")
-        message = _checked(unique_key, OutgoingMessage(body, headers, key, self._delay(delay, due), priority=priority))
+        message = OutgoingMessage(body, headers, key, self._delay(delay, due), priority=priority, member_of=member_of)
+        _checked(unique_key, message)
         return await self._write(lambda store: store.add_unique(message, unique_key) is not None)
 
     async def replace(
@@ -159,7 +164,7 @@ class MemoryPublisher(SchedulingPublisher):
     ) -> None:
         """Add a message, in place of any waiting one with its unique key; see `links.sql.SqlPublisher.replace`.
 
-        Unlike a row, the message always gets a new id.
+        Unlike a row, the message always gets a new id. It stays in the job set of the one that it replaces.
 
         Args:
             unique_key: Text of 1 to 255 characters.
@@ -198,7 +203,7 @@ class MemoryPublisher(SchedulingPublisher):
         """
         require_trio("cancel()")
         check_unique_key(unique_key)
-        return await self._write(lambda store: store.withdraw(unique_key) is not None)
+        return await self._write(lambda store: store.withdraw(unique_key))
 
     async def current_time(self) -> datetime:
         """For the runtime: read the broker's clock; see `links.abc.SchedulingPublisher.current_time`.
@@ -225,6 +230,18 @@ class MemoryPublisher(SchedulingPublisher):
             return store.add_unique(attrs.evolve(message, deliver_after=delay), unique_key) is not None
 
         return await self._write(add)
+
+    async def publish_closing(self, after: str, message: OutgoingMessage) -> None:
+        """For the runtime: add the closing job of the set `after`, which is parked until the set has ended.
+
+        Raises:
+            PublishNotAccepted: The set has a closing job, or the message is invalid. Nothing was stored.
+
+        Cancellation:
+            Nothing is stored.
+        """
+        _checked(after, message)
+        await self._write(lambda store: store.add_closing(message, after))
 
     async def list_ticks(self, names: Sequence[str]) -> Sequence[str]:  # noqa: ARG002 -- all keys will do
         """For the runtime: list the queue's unique keys; see `links.abc.SchedulingPublisher.list_ticks`.
@@ -290,7 +307,7 @@ class MemoryPublisher(SchedulingPublisher):
 def _checked(unique_key: str, message: OutgoingMessage) -> OutgoingMessage:
     check_unique_key(unique_key)
     try:
-        check_message(message, priorities=True)
+        check_message(message, priorities=True, sets=True)
     except ValueError as error:
         raise PublishNotAccepted(str(error)) from None
     return message

@@ -13,8 +13,10 @@ from links.abc import Link, Lost, SettlementMode, Source
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.memory.fair_link import FairLink
 from links.memory.link import MemoryLink
+from links.memory.membership import DEAD
 from links.memory.publisher import MemoryPublisher
 from links.memory.store import StoringBroker
+from links.set_store import InSets
 from settlement.delays import Copies, Native
 from settlement.delivery import Delivery
 from settlement.failures import FailureRecord
@@ -42,6 +44,7 @@ class MemoryQueue(Source[bytes]):
         limit: int | None,
         settles: SettlementMode,
         fair: bool = False,
+        in_sets: InSets | None = None,
     ) -> None:
         if not name:
             raise ValueError("the queue name must not be empty")
@@ -56,6 +59,7 @@ class MemoryQueue(Source[bytes]):
         self._limit = None if limit is None else positive("limit", limit)
         self._facts = Facts(name, delays, broker.retry_header)
         self._is_fair = fair
+        self._part_in_sets = in_sets
         self._key_limit: Limit | None = None
 
     def __repr__(self) -> str:
@@ -77,13 +81,19 @@ class MemoryQueue(Source[bytes]):
             policy: The subscription's policy.
 
         Raises:
-            ValueError: If `policy.dead_letter` is this queue.
+            ValueError: If `policy.dead_letter` is this queue, or if its job sets would not count the dead letters.
         """
         to = policy.dead_letter
         publishes_here = isinstance(to, MemoryPublisher) and to.broker is self.broker and to.name == self.name
         if to == self.name or publishes_here:
             raise ValueError(
                 f"dead_letter must differ from the queue {self.name!r} itself, or messages would loop forever"
+            )
+        usual = self.name + DEAD
+        if self._part_in_sets is not None and self._part_in_sets.roles.member and to not in (None, usual):
+            raise ValueError(
+                f"the messages of {self.name!r} can be members of job sets, which count their failures in {usual!r}; "
+                "remove dead_letter"
             )
 
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
@@ -96,6 +106,9 @@ class MemoryQueue(Source[bytes]):
 
     def _with_retry_cause(self, plan: Plan[Any], failure: FailureRecord) -> Plan[SettlementAction]:
         return with_retry_cause(plan, failure)
+
+    def _in_sets(self) -> InSets | None:
+        return self._part_in_sets
 
     def _with_key_limit(self, job: str, limit: Limit, tables: str) -> Source[Any]:  # noqa: ARG002 -- it needs no table
         if not self._is_fair:

@@ -5,6 +5,9 @@ A stored message is ready (`fresh` or `returned`), `delayed`, or unsettled on on
 and sleep no later than `next_time`.
 
 Once a fair link has attached, each claim first moves the ready messages to `turns`, which sorts them by key.
+
+A parked closing job is `delayed` for an infinite time, so it sets no timer and no test skips to it. Whichever queue
+loses the last member of its set makes it ready.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from heapq import heapify, heappop, heappush
 from itertools import filterfalse
 from random import Random
 from types import MappingProxyType
+from typing import Any
 
 import attrs
 import trio
@@ -24,14 +28,16 @@ import trio
 from links.abc import Broker, Received
 from links.errors import PublishNotAccepted
 from links.memory.log import Entry, Published, Returned, Withdrawn
+from links.memory.membership import DEAD, Membership
 from links.memory.message import HoldingLink, MemoryMessage
 from links.memory.turns import Turns
 from settlement.aliases import AttributeAlias
 from settlement.attempts import attempt, header_count
-from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
+from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message
 from settlement.ledger import FinalStatus
 from settlement.limits import Limit
-from settlement.outcomes import aware
+from settlement.outcomes import PARKED, aware
+from settlement.sets import PARKED_BEYOND, second_closing_job
 
 __all__ = ["HoldingLink", "MemoryMessage", "MemoryStore", "QueueFaults", "StoringBroker"]
 
@@ -79,6 +85,11 @@ class StoringBroker(Broker):
         self.severed = trio.Event()
         """Set while there is no connection."""
         self.severed.set()
+        self.members = Membership()
+        """The members of job sets that have not ended."""
+        self.dead_members = Membership()
+        self.closing_stores: dict[str, MemoryStore] = {}
+        """The queues of closing jobs, by name. Their unique keys are the names of sets."""
         self._stores: dict[str, MemoryStore] = {}
         self._clock: tuple[datetime, float] | None = None
         """A date and time, and what trio's clock showed then."""
@@ -120,6 +131,10 @@ class StoringBroker(Broker):
             self._stores[name] = MemoryStore(name, self)
         return self._stores[name]
 
+    def closing_stores_of(self, name: str) -> list[MemoryStore]:
+        """For the runtime: return the queues that have a closing job of the set `name`."""
+        return [store for store in self.closing_stores.values() if name in store.unique]
+
     # Released names; see docs/compatibility.md.
     dice = AttributeAlias("fault_rng")
 
@@ -151,6 +166,9 @@ class MemoryStore:
 
         Each entry is `(message number, serial, delivery, link)`, and can be stale.
         """
+        self.has_had_members = False
+        """Whether any message was a member of a job set. Until then, settling takes a faster path."""
+        self._membership = broker.dead_members if name.endswith(DEAD) else broker.members
         self.most_unsettled = 0
         self.changed = trio.lowlevel.ParkingLot()
         """Link calls wait here for the queue to change."""
@@ -167,6 +185,29 @@ class MemoryStore:
 
     def add(self, outgoing: OutgoingMessage) -> MemoryMessage:
         """Append a message, or raise `PublishNotAccepted` if it is invalid."""
+        original = outgoing.original
+        if original is not None and isinstance(original, Delivery) and self._continues_sets_of(original):
+            return self._add_moved(outgoing, original)
+        return self._append(outgoing)
+
+    def _continues_sets_of(self, original: Delivery[Any]) -> bool:
+        """Return whether a copy of a delivery is the dead letter or the replay of a member or a closing job."""
+        if original.member_of is None and original.after is None:
+            return False
+        return self.name == original.source + DEAD or original.source == self.name + DEAD
+
+    def _add_moved(self, outgoing: OutgoingMessage, original: Delivery[Any]) -> MemoryMessage:
+        """Append a dead letter or a replayed message, with the sets of the delivery that it copies."""
+        outgoing = attrs.evolve(outgoing, member_of=original.member_of)
+        if self.name.endswith(DEAD):
+            message = self._append(outgoing, after=original.after)
+            self.broker.members.note_move(original)
+            return message
+        message = self._append(outgoing) if original.after is None else self.add_closing(outgoing, original.after)
+        self.broker.dead_members.note_move(original)
+        return message
+
+    def _append(self, outgoing: OutgoingMessage, after: str | None = None) -> MemoryMessage:
         headers = _validated_headers(outgoing)
         broker = self.broker
         broker.published += 1
@@ -174,6 +215,11 @@ class MemoryStore:
         copies = header_count(headers, broker.retry_header)
         message = MemoryMessage(number, str(number), outgoing.body, headers, outgoing.key, copies, attempt(copies, 0))
         message.priority = outgoing.priority
+        message.after = after
+        if outgoing.member_of is not None:
+            message.member_of = outgoing.member_of
+            self.has_had_members = True
+            self._membership.add(message, self.name)
         if self.log is not None:
             self.log.append(Published(self.name, message.id))
         if outgoing.deliver_after:
@@ -188,26 +234,52 @@ class MemoryStore:
         """Append and return a message, or return None if its unique key is in use."""
         if unique_key in self.unique:
             return None
-        message = self.unique[unique_key] = self.add(outgoing)
+        return self._add_with_key(outgoing, unique_key)
+
+    def _add_with_key(self, outgoing: OutgoingMessage, unique_key: str) -> MemoryMessage:
+        after = unique_key if self.name in self.broker.closing_stores else None
+        message = self.unique[unique_key] = self._append(outgoing, after)
         message.unique_key = unique_key
         return message
 
-    def replace(self, outgoing: OutgoingMessage, unique_key: str, *, keep_due: bool) -> None:
-        """Append a message in place of any waiting one with its key. An unsettled one only gives up the key."""
-        remaining = self.withdraw(unique_key)
-        if remaining is not None and keep_due:
-            outgoing = attrs.evolve(outgoing, deliver_after=min(remaining, outgoing.deliver_after or 0.0))
-        if unique_key in self.unique:
-            self.free_key(self.unique[unique_key])
-        self.add_unique(outgoing, unique_key)
+    def add_closing(self, outgoing: OutgoingMessage, after: str) -> MemoryMessage:
+        """Append the closing job of a set, or raise `PublishNotAccepted` if that has one in any queue."""
+        self.broker.closing_stores[self.name] = self
+        if others := self.broker.closing_stores_of(after):
+            raise PublishNotAccepted(second_closing_job(after, others[0].name))
+        return self._add_with_key(attrs.evolve(outgoing, deliver_after=PARKED.delay), after)
 
-    def withdraw(self, unique_key: str) -> float | None:
-        """Remove the waiting message that has a key, and return its remaining delay, or None if there is none."""
+    def replace(self, outgoing: OutgoingMessage, unique_key: str, *, keep_due: bool) -> None:
+        """Append a message in place of any waiting one with its key. An unsettled one only gives up the key.
+
+        The new message joins the job set of a waiting one.
+        """
+        replaced = self._waiting_with(unique_key)
+        if replaced is not None:
+            outgoing = attrs.evolve(outgoing, member_of=replaced.member_of)
+            if keep_due:
+                delay = min(self._remaining_delay(replaced), outgoing.deliver_after or 0.0)
+                outgoing = attrs.evolve(outgoing, deliver_after=delay)
+        if unique_key in self.unique:
+            self._free_key(self.unique[unique_key])
+        self._add_with_key(outgoing, unique_key)
+        # It is removed last, so that its set is never without a member.
+        if replaced is not None:
+            self.remove([replaced])
+
+    def withdraw(self, unique_key: str) -> bool:
+        """Remove the waiting message that has a key, and return whether there was one."""
+        message = self._waiting_with(unique_key)
+        if message is not None:
+            self.remove([message])
+        return message is not None
+
+    def _waiting_with(self, unique_key: str) -> MemoryMessage | None:
         message = self.unique.get(unique_key)
-        if message is None or any(message in link.unsettled.values() for link in self.links):
-            return None
+        return None if any(message in link.unsettled.values() for link in self.links) else message
+
+    def _remaining_delay(self, message: MemoryMessage) -> float:
         due = next((due for due, _, each in self.delayed if each is message), -math.inf)
-        self.remove([message])
         return max(due - self.skipped - trio.current_time(), 0.0)
 
     def remove(self, messages: Sequence[MemoryMessage]) -> None:
@@ -225,7 +297,9 @@ class MemoryStore:
         if self.turns is not None:
             self.turns.remove(removed)
         for message in messages:
-            self.free_key(message)
+            self._free_key(message)  # First for all, so that no removed closing job is woken.
+        for message in messages:
+            self.note_end(message)
             if self.log is not None:
                 self.log.append(Withdrawn(self.name, message.id))
 
@@ -234,14 +308,36 @@ class MemoryStore:
         chosen = set(messages)
         for *_, message in self.delayed:
             if message in chosen:
+                message.is_parked = False
                 self.requeue(message, counted=False)
         self.delayed = sorted((due, number, each) for due, number, each in self.delayed if each not in chosen)
 
-    def free_key(self, message: MemoryMessage) -> None:
+    def note_end(self, message: MemoryMessage) -> None:
+        """Note that a message has left the queue for good. This frees its unique key, and may end its job set."""
+        self._free_key(message)
+        name = message.member_of
+        if name is None:
+            return
+        self._membership.remove(message)
+        if name not in self.broker.members:
+            for store in self.broker.closing_stores_of(name):
+                store.unpark(store.unique[name])
+
+    def unpark(self, message: MemoryMessage) -> None:
+        """Make a closing job ready, if it is parked."""
+        if message.is_parked:
+            message.is_parked = False
+            self.delayed.remove((math.inf, message.number, message))
+            heapify(self.delayed)
+            self.requeue(message, counted=False)
+            self.wake()
+
+    def _free_key(self, message: MemoryMessage) -> None:
         """Let another message have this one's unique key, if it has one."""
         if message.unique_key is not None:
             del self.unique[message.unique_key]
             message.unique_key = None
+            message.after = None
 
     # --- delivering
 
@@ -325,6 +421,7 @@ class MemoryStore:
 
     def requeue(self, message: MemoryMessage, *, delay: float = 0.0, counted: bool = True) -> None:
         """Return a message to its original position, now or after `delay`. The caller must then call `wake`."""
+        message.has_moved = False
         if counted:
             message.count_delivery()
         if delay:
@@ -348,13 +445,24 @@ class MemoryStore:
     # --- time
 
     def _delay(self, message: MemoryMessage, delay: float) -> None:
-        if not self.delayed:
+        if message.after is not None and delay > PARKED_BEYOND:
+            self._park(message, message.after)
+            return
+        if self.next_due == math.inf:
             self.skipped = 0.0  # After a huge delay, the sum would be too coarse for short ones.
         heappush(self.delayed, (trio.current_time() + delay + self.skipped, message.number, message))
 
+    def _park(self, message: MemoryMessage, after: str) -> None:
+        """Let a closing job wait for the set `after`, or make it ready if that has no member."""
+        if after in self.broker.members:
+            message.is_parked = True
+            heappush(self.delayed, (math.inf, message.number, message))
+        else:
+            heappush(self.returned, (message.rank, message))
+
     @property
     def next_due(self) -> float:
-        """When the first delay ends, on trio's clock. It is infinite if no message is delayed."""
+        """When the first delay ends, on trio's clock. It is infinite if only parked jobs are delayed, or none."""
         return self.delayed[0][0] - self.skipped if self.delayed else math.inf
 
     def next_skippable(self) -> float:
@@ -457,7 +565,7 @@ class MemoryStore:
 def _validated_headers(outgoing: OutgoingMessage) -> Mapping[str, bytes]:
     """Validate a message and return an immutable copy of its headers."""
     try:
-        check_message(outgoing, priorities=True)
+        check_message(outgoing, priorities=True, sets=True)
     except ValueError as error:
         raise PublishNotAccepted(str(error)) from None
     return NO_HEADERS if outgoing.headers is NO_HEADERS else MappingProxyType(dict(outgoing.headers))
