@@ -110,7 +110,7 @@ class MemoryPublisher(SchedulingPublisher):
             Nothing is stored, because the message is added after any simulated latency.
         """
         require_trio("send()")
-        await self._write(lambda store: store.add(message))
+        await self._write(lambda store: store.add_sent(message))
 
     async def publish_unique(
         self,

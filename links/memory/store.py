@@ -183,31 +183,8 @@ class MemoryStore:
 
     # --- publishing
 
-    def add(self, outgoing: OutgoingMessage) -> MemoryMessage:
-        """Append a message, or raise `PublishNotAccepted` if it is invalid."""
-        original = outgoing.original
-        if original is not None and isinstance(original, Delivery) and self._continues_sets_of(original):
-            return self._add_moved(outgoing, original)
-        return self._append(outgoing)
-
-    def _continues_sets_of(self, original: Delivery[Any]) -> bool:
-        """Return whether a copy of a delivery is the dead letter or the replay of a member or a closing job."""
-        if original.member_of is None and original.after is None:
-            return False
-        return self.name == original.source + DEAD or original.source == self.name + DEAD
-
-    def _add_moved(self, outgoing: OutgoingMessage, original: Delivery[Any]) -> MemoryMessage:
-        """Append a dead letter or a replayed message, with the sets of the delivery that it copies."""
-        outgoing = attrs.evolve(outgoing, member_of=original.member_of)
-        if self.name.endswith(DEAD):
-            message = self._append(outgoing, after=original.after)
-            self.broker.members.note_move(original)
-            return message
-        message = self._append(outgoing) if original.after is None else self.add_closing(outgoing, original.after)
-        self.broker.dead_members.note_move(original)
-        return message
-
-    def _append(self, outgoing: OutgoingMessage, after: str | None = None) -> MemoryMessage:
+    def add(self, outgoing: OutgoingMessage, after: str | None = None) -> MemoryMessage:
+        """Append a message, which closes the set `after` if given. Raise `PublishNotAccepted` if it is invalid."""
         headers = _validated_headers(outgoing)
         broker = self.broker
         broker.published += 1
@@ -234,20 +211,35 @@ class MemoryStore:
         """Append and return a message, or return None if its unique key is in use."""
         if unique_key in self.unique:
             return None
-        return self._add_with_key(outgoing, unique_key)
-
-    def _add_with_key(self, outgoing: OutgoingMessage, unique_key: str) -> MemoryMessage:
         after = unique_key if self.name in self.broker.closing_stores else None
-        message = self.unique[unique_key] = self._append(outgoing, after)
+        message = self.unique[unique_key] = self.add(outgoing, after)
         message.unique_key = unique_key
         return message
 
-    def add_closing(self, outgoing: OutgoingMessage, after: str) -> MemoryMessage:
+    def add_closing(self, outgoing: OutgoingMessage, after: str) -> None:
         """Append the closing job of a set, or raise `PublishNotAccepted` if that has one in any queue."""
         self.broker.closing_stores[self.name] = self
         if others := self.broker.closing_stores_of(after):
             raise PublishNotAccepted(second_closing_job(after, others[0].name))
-        return self._add_with_key(attrs.evolve(outgoing, deliver_after=PARKED.delay), after)
+        self.add_unique(attrs.evolve(outgoing, deliver_after=PARKED.delay), after)
+
+    def add_sent(self, outgoing: OutgoingMessage) -> None:
+        """Append a message. If it is a dead letter or a replay, it keeps the job sets of its `original`."""
+        original: Delivery[Any] | None = outgoing.original if isinstance(outgoing.original, Delivery) else None
+        if original is None or (original.member_of is None and original.after is None):
+            self.add(outgoing)
+        elif self.name == original.source + DEAD:
+            self.add(attrs.evolve(outgoing, member_of=original.member_of), original.after)
+            self.broker.members.note_move(original)
+        elif original.source == self.name + DEAD:
+            replayed = attrs.evolve(outgoing, member_of=original.member_of)
+            if original.after is None:
+                self.add(replayed)
+            else:
+                self.add_closing(replayed, original.after)
+            self.broker.dead_members.note_move(original)
+        else:
+            self.add(outgoing)
 
     def replace(self, outgoing: OutgoingMessage, unique_key: str, *, keep_due: bool) -> None:
         """Append a message in place of any waiting one with its key. An unsettled one only gives up the key.
@@ -262,7 +254,7 @@ class MemoryStore:
                 outgoing = attrs.evolve(outgoing, deliver_after=delay)
         if unique_key in self.unique:
             self._free_key(self.unique[unique_key])
-        self._add_with_key(outgoing, unique_key)
+        self.add_unique(outgoing, unique_key)
         # It is removed last, so that its set is never without a member.
         if replaced is not None:
             self.remove([replaced])

@@ -53,8 +53,8 @@ class Server(MemoryBroker):
         self.limit_latency = 0.0
 
         class Store(MemoryStore):
-            def add(self, outgoing: OutgoingMessage) -> Any:
-                message = super().add(outgoing)
+            def add(self, outgoing: OutgoingMessage, *after: str | None) -> Any:
+                message = super().add(outgoing, *after)
                 stored(self.name, str(self.broker.published), outgoing)
                 return message
 

@@ -231,7 +231,7 @@ def test_an_app_that_one_job_stops_is_found(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 PLANTED_IN_JOBS = {
-    "the_latest_call_decides_a_key": ("links.memory.store.MemoryStore.withdraw", lambda *_: None),
+    "the_latest_call_decides_a_key": ("links.memory.store.MemoryStore._waiting_with", lambda *_: None),
     "no_tick_is_published_twice": ("links.memory.store.MemoryStore.add_unique", lambda self, new, _: self.add(new)),
     "no_tick_is_early": ("links.memory.MemoryPublisher._delay", lambda *_: 1),
     "the_next_tick_is_waiting": ("actors.supervision.scheduler.Scheduler.run", do_nothing),
