@@ -40,6 +40,8 @@ class MemoryJobs(JobBrowser):
             messages = [message for message in messages if message.id in query.ids]
         if query.unique_key is not None:
             messages = [message for message in messages if message.unique_key == query.unique_key]
+        if query.member_of is not None:
+            messages = [message for message in messages if message.member_of == query.member_of]
         self.total = len(messages)
         self._upcoming = iter(sorted(messages, key=lambda message: message.number))
 
@@ -81,6 +83,8 @@ class MemoryJobs(JobBrowser):
                 state = "running"
             elif message in ready:
                 state = "ready"
+            elif message in delays and message.is_parked:
+                state = "parked"
             elif message in delays:
                 state = "retrying" if message.attempt > 1 or failure is not None else "scheduled"
                 due = self._time_after(delays[message])
@@ -97,6 +101,8 @@ class MemoryJobs(JobBrowser):
                 headers=dict(message.headers),
                 failure=failure,
                 priority=message.priority,
+                member_of=message.member_of,
+                after=message.after,
             )
         return jobs
 

@@ -159,6 +159,18 @@ async def run_one_job(**options):
         await runtime.wait_for("orders", acked=1)
 
 
+async def test_a_line_names_the_set_of_a_member(autojump_clock, caplog):
+    job = Job("parts", str, member=True)
+    app = App(MemoryBroker())
+    app.handle(job)(take_two_seconds)
+    async with app.open(log_jobs=True) as runtime:
+        await app.publish(job, "lamp", member_of="two\nlines")
+        await runtime.wait_for("parts", acked=1)
+    [(name, message)] = lines(caplog, "member_of", "message")
+    assert name == "two\nlines"
+    assert message.endswith(r"after 2.000 s, member of 'two\nlines'")
+
+
 async def test_the_log_is_off_by_default(autojump_clock, caplog):
     caplog.set_level(logging.DEBUG)
     await run_one_job()

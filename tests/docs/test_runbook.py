@@ -42,7 +42,8 @@ from settlement import RetryAfter
 
 broker = SqlBroker("sqlite:///shop.db")
 app = App(broker, pauses=broker.pauses())
-ORDERS = Job("orders", dict, unique_key=True)
+ORDERS = Job("orders", dict, unique_key=True, member=True)
+app.add(Job("invoices", int, closing=True))
 app.schedule(Job("reports", str, unique_key=True), "0 3 1 1 *", "sales")
 
 @app.handle(ORDERS, max_attempts=2, on_error=RetryAfter(3600))
@@ -252,6 +253,15 @@ def test_deleting_the_ticks_that_have_piled_up():
         sql("INSERT INTO reports (body, unique_key) VALUES ('1', ?)", key)
     call(delete)
     assert [job["unique_key"] for job in objects("jobs list shop:app -s reports")] == keys[1:]
+
+
+def test_finding_the_jobs_of_a_set():
+    list_members, list_closing_job = commands("Job sets")
+    for name in ("album-42", "album-421"):
+        call(f"publish shop:app -s orders {{}} --member-of {name}")
+        call(f"publish shop:app -s invoices 1 --after {name}")
+    assert [job["member_of"] for job in objects(list_members)] == ["album-42"]
+    assert [(job["state"], job["after"]) for job in objects(list_closing_job)] == [("parked", "album-42")]
 
 
 def test_tracing_a_failing_job_and_its_worker():
