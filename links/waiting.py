@@ -10,7 +10,6 @@ from typing import Any, Final, Literal, TypeAlias, get_args
 
 import attrs
 
-from links.abc import Browser
 from settlement.failures import FailureRecord
 
 JobState: TypeAlias = Literal["ready", "scheduled", "retrying", "parked", "running", "finished"]
@@ -166,10 +165,3 @@ class HasWaitingJobs(ABC):
     @abstractmethod
     async def browse_jobs(self, query: JobQuery, change: JobChange | None) -> JobBrowser:
         """Start a pass. Raises `ValueError` if the query or the change cannot apply to this queue."""
-
-    async def browse_dead_members(self, name: str) -> Browser | None:  # noqa: ARG002 -- for overrides
-        """Start a pass over those dead letters in this queue that may be members of the set `name`.
-
-        With None, the default, the caller must read all of them.
-        """
-        return None

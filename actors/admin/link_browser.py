@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final
+from typing import Any, Final, Protocol, runtime_checkable
 
 import trio
 
@@ -27,7 +27,6 @@ from actors.session.traits import attach
 from links.abc import Browser, Depth, Link, QueueAdmin, Received, Settlement, SettlementMode, Source, in_background, log
 from links.errors import LinkBroken, LinkError, OperationFailed
 from links.runtime import READING_POLICY
-from links.waiting import HasWaitingJobs
 from settlement.outcomes import Ack
 
 BATCH: Final = 100
@@ -43,6 +42,13 @@ _IN_TRANSIT: Final = 0.05
 """Seconds to wait for a message that the link may have fetched ahead, but that the broker had not counted."""
 
 
+@runtime_checkable
+class _FindsMembers(Protocol):
+    """A `QueueAdmin` that can browse the members of a job set without reading its other messages."""
+
+    async def browser_of_members(self, name: str) -> Browser: ...
+
+
 @asynccontextmanager
 async def browsing(
     admin: QueueAdmin, max_held: int, idle: float, member_of: str | None
@@ -53,12 +59,10 @@ async def browsing(
         Releases what is held. Reading on to keep the order, releasing and detaching are each shielded for up to
         `CLOSE_TIMEOUT`.
     """
-    own = None
-    if member_of is not None and isinstance(admin, HasWaitingJobs):
-        own = await admin.browse_dead_members(member_of)
-    if own is None:
-        own = await admin.browser()
-    if own is not None:
+    if member_of is not None and isinstance(admin, _FindsMembers):
+        yield await admin.browser_of_members(member_of)
+        return
+    if (own := await admin.browser()) is not None:
         yield own
         return
     source = admin.queue

@@ -147,7 +147,8 @@ class TableAdmin(Rows, HasWaitingJobs, HasKeyLimits):
     async def browser(self) -> Browser:
         return await self._started(TableBrowser(self))
 
-    async def browse_dead_members(self, name: str) -> Browser:
+    async def browser_of_members(self, name: str) -> Browser:
+        """Like `browser`, for only the members of the job set `name`."""
         return await self._started(TableBrowser(self, name))
 
     async def _started(self, browser: TableBrowser) -> Browser:
