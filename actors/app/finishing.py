@@ -72,11 +72,11 @@ class Finisher:
             return True
 
         before = self._ledgers()
-        woken = [await store.wake(None) for store in self._set_stores]
+        has_woken = await self._wake_closing_jobs()
         # Delays are read first, because a message that becomes due meanwhile is then found as work.
         delay = await self._queues.next_delay(self._sources)
         with_work = [job for job in self._jobs if await self._has_work(job)]
-        if any(woken) or with_work or self._ledgers() != before or not self._is_quiet():
+        if has_woken or with_work or self._ledgers() != before or not self._is_quiet():
             await self._wait_briefly(lambda: self._ledgers() != before)
             return True
 
@@ -88,6 +88,29 @@ class Finisher:
             await self._queues.skip_delay(self._sources)
             await self._wait_briefly(lambda: self._ledgers() != before)
         return batch is not None or delay is not None
+
+    async def has_jobs_left(self) -> bool:
+        """Return whether a handler's queue has a message to handle, now or later.
+
+        Cancellation: closing jobs may have been woken.
+        """
+        if await self._wake_closing_jobs():
+            return True
+        # Delays are read first, because a message that becomes due meanwhile is then found as work.
+        if await self._queues.next_delay(self._sources) is not None:
+            return True
+        for source in self._sources:
+            if await self._queues.has_work(source, 0):
+                return True
+        return False
+
+    async def _wake_closing_jobs(self) -> bool:
+        """Wake the closing jobs of the sets that have ended, and return whether there were any.
+
+        A parked job is neither work nor a delay, so it would be overlooked until the runtime's next sweep.
+        """
+        found = [await store.wake(None) for store in self._set_stores]
+        return any(found)
 
     def _is_quiet(self) -> bool:
         """Return whether no handler runs, and nothing is in flight but batches that wait for more."""

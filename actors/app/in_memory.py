@@ -54,6 +54,8 @@ class AppTest:
         A batch that is not full starts once it has all the ready messages and no handler is running, whatever its
         `wait`. Delayed messages still join it if they are due within a second, and within its `wait`.
 
+        A closing job is handled when its set has ended. It stays `waiting` if a member is left that has no handler.
+
         Args:
             within: A time limit.
 
@@ -81,18 +83,6 @@ class AppTest:
 
     def _received(self) -> int:
         return sum(job.ledger.received for job in running_subscriptions(self.runtime))
-
-    async def _has_jobs_left(self) -> bool:
-        """Return whether a handler's queue has a message to handle, now or later. Cancellation: no effect."""
-        tested = self._queues.placement.tested
-        sources = [job.source for job in running_subscriptions(self.runtime)]
-        # Delays are read first, because a message that becomes due meanwhile is then found as work.
-        if await tested.next_delay(sources) is not None:
-            return True
-        for source in sources:
-            if await tested.has_work(source, 0):
-                return True
-        return False
 
     def dead(self, job: Job[T]) -> list[T]:
         """Return the messages of a job's dead letters, oldest first."""
@@ -183,13 +173,15 @@ class BlockingAppTest:
 
 
 async def has_waited(test: AppTest) -> bool:
-    """Return whether a test has waited for `finished`, and no job has come since. Cancellation: no effect.
+    """Return whether a test has waited for `finished`, and no job has come since.
 
     This looks at the queues, because a job can also be inserted through a connection of the test's own.
+
+    Cancellation: closing jobs may have been woken.
     """
     if test._received_when_finished is None:
         return False
-    if test.broker.is_open and await test._call(test._has_jobs_left):
+    if test.broker.is_open and await test._call(test._finisher.has_jobs_left):
         return False
     # Deliveries are counted last, because a job may have left its queue while that was being read.
     return test._received() == test._received_when_finished

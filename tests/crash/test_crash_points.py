@@ -58,6 +58,12 @@ def test_the_verdicts_are_the_same_on_each_python(project, version, options):
     check_verdicts(crash_python(version), project, **options)
 
 
+def test_job_sets_take_the_same_path_in_every_run(project):
+    results = run_pytest(crash_python(), project, "test_sets.py")
+
+    assert [each.outcome for each in results.values()] == ["passed", "passed"], results
+
+
 FAILURES = {
     "test_crash_is_not_passed": "no app was given it; use app.testing(crash=crash)",
     "test_nothing_is_published": "no handler ran",
