@@ -16,12 +16,14 @@ from typing import Any
 import attrs
 import trio
 
+import actors.admin
 from actors import LinkGaveUp, Subscription, connected
 from actors.admin import DeadLetters, depth
 from links.errors import LinkError
 from settlement import OutgoingMessage
 from tests.simulation.server import Client
 from tests.simulation.world import (
+    CLOSING_QUEUE,
     DEAD,
     HAS_STATES,
     LIMITS,
@@ -58,6 +60,9 @@ ONLY_WITHOUT_KEYS = {*ONLY_WITHOUT_INBOX, "alone"}
 ONLY_WITH_JOBS = {"job", "schedule"}
 ONLY_WITH_OUTAGES = {"cut_off", "of_app"}
 ONLY_WITH_LIMITS = {*LIMITS, "fair", "tenants", "slows", "deploy", "stop_limits", "slow_limits"}
+ONLY_WITH_SETS = {"open_set", "delete_jobs", "run_now", "cancel_set"}
+SETS = ("x", "y", "z")
+"""The names of job sets, which a history uses again and again. A set is nested only in the one before it."""
 NUMBERS = ((1, None), (2, None), (5, None), (None, 0.5), (None, 5), (2, 2), (3, 20))
 """The concurrency and the rate of a limit."""
 
@@ -151,6 +156,40 @@ async def job(world: World, step: Any) -> None:
 
     process = await world.process(step.process)
     process.nursery.start_soon(run, process.broker)
+
+
+@action(
+    12,
+    name=SETS,
+    process=PROCESSES,
+    count=(1, 0, 3, 3),
+    seconds=(0, 0, 1, 30, 1000),
+    result=("ack", "ack", "raise", "delay", "drop", "dead letter", "dead letter", "crash"),
+    times=(1, 99),
+    adds=(0, 0, 1, 3),
+    nested=(False, True),
+    closing=("ack", "ack", "ack", "raise", "dead letter", "crash", None),
+)
+async def open_set(world: World, step: Any) -> None:
+    """Publish members of a job set, and then a closing job with the result `closing`, unless that is None."""
+
+    async def send(broker: Client) -> None:
+        for message in messages:
+            publisher = broker.publisher(message.queue)
+            with trio.move_on_after(60), suppress(LinkError):
+                if message.after is None:
+                    await publisher.send(message.sent)
+                else:
+                    await publisher.publish_closing(message.after, message.sent)
+                message.confirmed = not broker.crashed
+
+    behavior = step.seconds, step.result, step.times
+    messages = [world.new_member(step.name, *behavior, adds=step.adds) for _ in range(step.count)]
+    if step.closing is not None:
+        outer = (None, *SETS)[SETS.index(step.name)] if step.nested else None
+        messages.append(world.new_member(outer, min(step.seconds, 1), step.closing, 1, after=step.name))
+    process = await world.process(step.process)
+    process.nursery.start_soon(send, process.broker)
 
 
 # --- workers
@@ -462,10 +501,14 @@ async def interrupt_commit(world: World, step: Any) -> None:
 # --- operator calls
 
 
-def _dead_letters(world: World, broker: Client, queue: str) -> DeadLetters:
+def _for_tools(world: World, broker: Client, queue: str) -> Subscription[bytes]:
     async def unused(_delivery: object) -> None: ...
 
-    return DeadLetters(Subscription(broker.queue(queue), unused, policy=world.policy(queue)))
+    return Subscription(broker.queue(queue), unused, policy=world.policy(queue))
+
+
+def _dead_letters(world: World, broker: Client, queue: str) -> DeadLetters:
+    return DeadLetters(_for_tools(world, broker, queue))
 
 
 @action(1.5, process=PROCESSES, queue=QUEUES)
@@ -502,6 +545,34 @@ async def replay(world: World, step: Any) -> None:
         return await _dead_letters(world, broker, step.queue).replay(rate=step.rate)
 
     await world.call(step.process, "replay", DEAD[step.queue], run)
+
+
+@action(2, process=PROCESSES, queue=("a", *QUEUES), limit=(1, None), running=(False, True))
+async def delete_jobs(world: World, step: Any) -> None:
+    async def run(broker: Client) -> Any:
+        jobs = actors.admin.Jobs(_for_tools(world, broker, step.queue))
+        return await jobs.delete(actors.admin.Filter(), limit=step.limit, running=step.running)
+
+    await world.call(step.process, "delete", step.queue, run)
+
+
+@action(5, process=PROCESSES, queue=(CLOSING_QUEUE, *QUEUES))
+async def run_now(world: World, step: Any) -> None:
+    async def run(broker: Client) -> Any:
+        return await actors.admin.Jobs(_for_tools(world, broker, step.queue)).run_now(actors.admin.Filter())
+
+    await world.call(step.process, "run-now", step.queue, run)
+
+
+@action(2, process=PROCESSES, name=SETS)
+async def cancel_set(world: World, step: Any) -> None:
+    async def run(broker: Client) -> None:
+        before = {*world.stored}
+        await actors.admin.JobSet(broker._set_store(), step.name).cancel()
+        if not broker.crashed:
+            world.notify("cancel", step.name, before)
+
+    await world.call(step.process, "cancel", CLOSING_QUEUE, run)
 
 
 # --- the end of every history

@@ -6,6 +6,7 @@ A check is a function that asserts. It runs at one kind of moment:
 * `start(consumer, batch)`: a handler is called.
 * `store(queue, message, outgoing)`: the server stores a message.
 * `job(step, message, result)`: a call with a unique key has returned.
+* `cancel(name, before)`: a job set has been cancelled. `before` has the ids that were stored when that began.
 * `call(call)`: an operator's call has ended.
 * `exit(worker)`: a runtime has ended, other than by a crash.
 * `end()`: the history is over, and the queues are empty.
@@ -28,6 +29,7 @@ from tests.simulation.actions import visible_state
 from tests.simulation.server import EPOCH
 from tests.simulation.world import (
     CLOSE_TIMEOUT,
+    CLOSING_QUEUE,
     DEAD,
     HAS_STATES,
     MAX_WAIT,
@@ -117,10 +119,12 @@ def outages_of(world: World, visit: Visit) -> list[Outage]:
 
 
 def was_broken(world: World, visit: Visit) -> bool:
-    """Whether a crash or a fault that ends leases too happened while this delivery was held.
+    """Whether a crash, a deletion or a fault that ends leases too happened while this delivery was held.
 
     That includes a drain that ended during an outage, since nothing could be settled then.
     """
+    if isinstance(visit.end, Returned) and visit.end.why == "deleted":
+        return True
     if visit.consumer is None:
         return any(each.began <= visit.ended and each.ended >= visit.received for each in world.faults)
     worker = visit.consumer.worker
@@ -739,6 +743,52 @@ def tools_say_what_they_missed(world: World, call: Call) -> None:
     elif call.name == "replay":
         report = call.result
         assert report.incomplete or report.failed or not stayed, f"the replay silently left {stayed}"
+
+
+# --- Job sets
+
+
+@check("start")
+def no_set_closes_early(world: World, _consumer: Consumer, batch: list[Visit]) -> None:
+    for visit in batch:
+        if (name := visit.message.after) is not None:
+            left = world.members(name)
+            assert not left, f"{visit} closes set {name}, which still has {', '.join(map(str, left.values()))}"
+
+
+@check("idle")
+def a_set_that_has_ended_has_no_parked_job(world: World) -> None:
+    """From then on, the checks of progress apply to its closing job as to any other message."""
+    if world.has_sets:
+        for *_, each in world.server.store(CLOSING_QUEUE).delayed:
+            _, message = world.stored[each.id]
+            assert not each.is_parked or world.members(message.after), f"{message} is parked, but its set has ended"
+
+
+@check("end")
+def every_set_closes(world: World) -> None:
+    """A closing job is called, unless it is deleted or faults use up its attempts."""
+    for message in world.messages.values():
+        if message.after is not None and message.confirmed and not message.withdrawn:
+            started = any(visit.started is not None for visit in message.visits)
+            assert started or any(was_hit(world, each) for each in message.visits), f"{message} never started"
+
+
+@check("start")
+def deliveries_name_their_sets(world: World, consumer: Consumer, batch: list[Visit]) -> None:
+    link = world.link(consumer)
+    held = {} if link is None else {each.delivery.id: each.delivery for each in link.unsettled}
+    for visit in batch:
+        if world.has_sets and visit.id in held:
+            names = held[visit.id].member_of, held[visit.id].after
+            assert names == (visit.message.member_of, visit.message.after), f"{visit} has the sets {names}"
+
+
+@check("cancel")
+def a_cancelled_set_leaves_no_job(world: World, name: str, before: set[str]) -> None:
+    for each in before & {*world.ids("a"), *world.ids("b")}:
+        _, message = world.stored[each]
+        assert name not in (message.member_of, message.after), f"{message} is left of set {name}"
 
 
 # --- Fair jobs and limits

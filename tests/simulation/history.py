@@ -19,6 +19,7 @@ from tests.simulation.actions import (
     ONLY_WITH_JOBS,
     ONLY_WITH_LIMITS,
     ONLY_WITH_OUTAGES,
+    ONLY_WITH_SETS,
     ONLY_WITHOUT_INBOX,
     ONLY_WITHOUT_KEYS,
     wind_up,
@@ -69,6 +70,7 @@ def draw(
     jobs: bool = False,
     outages: bool = False,
     limits: bool = False,
+    sets: bool = False,
 ) -> History:
     """Draw a history. Each leaves out some actions and options, so that the others meet more often."""
     rng = seeded_rng(seed)
@@ -76,7 +78,8 @@ def draw(
     unused |= set() if jobs else ONLY_WITH_JOBS
     unused |= set() if outages else ONLY_WITH_OUTAGES
     unused |= set() if limits else ONLY_WITH_LIMITS
-    always = ("start", "publish", "job", "cut_off")
+    unused |= {"copies"} if sets else ONLY_WITH_SETS  # The queue of a job never makes copies.
+    always = ("start", "publish", "job", "cut_off", "open_set", "run_now")
     names = [name for name in ACTIONS if name not in unused and (name in always or rng.random() < 0.55)]
     weights = [ACTIONS[name].weight for name in names]
     options = ("size", "rate", "limit", "lease", "alone", "copies", "process", "breaker")
@@ -155,6 +158,7 @@ def play(history: History, only: Collection[str] | None = None) -> Failure | Non
 
         async with trio.open_nursery() as nursery:
             world = World(nursery, history.max_attempts, log, notify, database)
+            world.has_sets = any(name == "open_set" for name, _ in history.steps)
             clock.idle = world.idle
             for name, given in history.steps:
                 step = _arguments(name, given)

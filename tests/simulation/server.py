@@ -17,6 +17,8 @@ from tests.support.memory_outages import UNREACHABLE, Route
 
 EPOCH = datetime(2030, 1, 1, tzinfo=UTC)
 """The date at which every history starts."""
+OF_SETS = ("members", "dead_members", "closing_stores")
+"""The attributes in which a broker keeps what spans its queues. The release of known_faults.py has none."""
 
 
 class Log(list[Entry]):
@@ -78,6 +80,8 @@ class Client(MemoryBroker):
         """The route of each link that keeps its leases."""
         self.is_cut_off = False
         self._can_connect = True
+        self._own_sets = {name: getattr(self, name) for name in OF_SETS if hasattr(self, name)}
+        vars(self).update({name: getattr(server, name) for name in self._own_sets})
 
     def cut_off(self, *, disconnects: bool) -> None:
         """Begin an outage under which leases survive. If it `disconnects`, the links without leases end."""
@@ -119,6 +123,7 @@ class Client(MemoryBroker):
         """Drop the connection, which counts an attempt for all that it held. Later calls reach only empty queues."""
         self.sever_connection()
         self.crashed = True
+        vars(self).update(self._own_sets)
 
     def current_time(self) -> datetime:
         return EPOCH + timedelta(seconds=trio.current_time())

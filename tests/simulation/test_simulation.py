@@ -14,6 +14,7 @@ import trio
 from actors.session.traits import Traits
 from links.abc import Depth
 from links.errors import LinkRefused
+from links.memory.store import MemoryStore
 from links.sql.connections.transactions import Transaction
 from links.sql.consuming.handler_transactions import InboxTransaction
 from links.sql.inbox.store import InboxStore
@@ -22,7 +23,7 @@ from settlement.key_limits import KeyUse
 from settlement.memory import Accept, PutBack
 from settlement.plans import Plan
 from tests.faults.schedule import chosen, sized
-from tests.simulation.actions import ACTIONS, ONLY_WITH_LIMITS
+from tests.simulation.actions import ACTIONS, ONLY_WITH_LIMITS, ONLY_WITH_SETS
 from tests.simulation.checks import CHECKS, is_acknowledged
 from tests.simulation.history import History, Step, draw, explain, play, shrink
 from tests.simulation.known_faults import RELEASE, RELEASED, UNRELEASED
@@ -47,6 +48,8 @@ SEEDS_WITH_OUTAGES = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WIT
 FULL_WITH_LIMITS = (18, 26, 32, 56, 59, 129, 133, 137, 152, 156, 175, 184)
 """These few make every choice that concerns limits."""
 SEEDS_WITH_LIMITS = chosen("SETTLEMENT_SEED", sized(fast=FULL_WITH_LIMITS[:3], full=FULL_WITH_LIMITS, long=range(1000)))
+FULL_WITH_SETS = 15
+SEEDS_WITH_SETS = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_SETS, long=2000)))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -94,6 +97,53 @@ def test_the_promises_hold_with_fair_jobs_and_limits(seed: int) -> None:
     history = with_limits(seed)
     if failure := play(history):
         pytest.fail(explain(history, failure), pytrace=False)
+
+
+def with_sets(seed: int) -> History:
+    return draw(seed, keys=seed % 7 == 6, outages=seed % 4 == 3, limits=seed % 10 == 9, sets=True)
+
+
+@pytest.mark.parametrize("seed", SEEDS_WITH_SETS)
+def test_the_promises_hold_with_job_sets(seed: int) -> None:
+    history = with_sets(seed)
+    if failure := play(history):
+        pytest.fail(explain(history, failure), pytrace=False)
+
+
+async def always(*_arguments: object) -> bool:
+    return True
+
+
+def lose_the_set(store: MemoryStore, outgoing: OutgoingMessage) -> None:
+    store.add(outgoing)
+
+
+PLANTED_IN_SETS = {
+    "no_set_closes_early": ("links.memory.sets.MemorySets.may_close", always),
+    "a_set_that_has_ended_has_no_parked_job": ("links.memory.store.MemoryStore.unpark", lambda *_: None),
+    "every_set_closes": ("actors.session.worker.when_set_has_ended", lambda *_: do_no_work),
+    "deliveries_name_their_sets": ("links.memory.store.MemoryStore.add_sent", lose_the_set),
+    "a_cancelled_set_leaves_no_job": ("links.memory.sets.MemorySets._delete", lambda *_: None),
+}
+
+
+async def do_no_work(_delivery: object) -> None:
+    return None
+
+
+@pytest.mark.parametrize("check", PLANTED_IN_SETS)
+def test_a_planted_bug_is_found_in_job_sets(check: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    steps = [
+        ("start", {"queues": "ab", "concurrency": 2}),
+        ("open_set", {"seconds": 30, "result": "dead letter", "then": 2}),
+        ("run_now", {"then": 100}),
+        ("replay", {"then": 100}),
+        ("open_set", {"seconds": 30, "then": 2}),
+        ("cancel_set", {"then": 2}),
+    ]
+    assert play(History(0, 3, steps)) is None
+    monkeypatch.setattr(*PLANTED_IN_SETS[check])
+    assert play(History(0, 3, steps), [check]).check == check
 
 
 async def do_nothing(*_arguments: object) -> None:
@@ -398,6 +448,7 @@ def test_a_full_run_makes_every_choice_of_every_action() -> None:
     for name, given in (step for seed in FULL_WITH_LIMITS for step in with_limits(seed).steps):
         # Their other times are shortened.
         steps.append((name, {key: value for key, value in given.items() if {name, key} & ONLY_WITH_LIMITS}))
+    steps += [step for seed in range(FULL_WITH_SETS) for step in with_sets(seed).steps if step[0] in ONLY_WITH_SETS]
     for name, action in ACTIONS.items():
         for key in action.choices.keys() - {"then", "ticks"}:
             values = action.choices[key]

@@ -23,7 +23,9 @@ from settlement import Ack, Copies, DeadLetter, Delivery, Drop, Native, Outgoing
 from tests.simulation.server import Client, Server
 
 QUEUES = ("a", "b")
-DEAD = {queue: f"dead-{queue}" for queue in QUEUES}
+DEAD = {queue: f"{queue}.dead" for queue in QUEUES}
+CLOSING_QUEUE = "b"
+"""In a history with job sets, both queues have members, and this one also has the closing jobs."""
 CLOSE_TIMEOUT = 5.0
 QUIET = 60.0
 QUIET_WITH_LIMITS = 10.0
@@ -74,6 +76,10 @@ class Message:
     """Whether the confirmation of one of its retry copies was lost, so that the copy was published again."""
     slows: str | None = None
     """The limit that its delays slow down, in a worker that has it."""
+    member_of: str | None = None
+    after: str | None = None
+    adds: int = 0
+    """How many generations of further members its handler adds to its set."""
 
     def __str__(self) -> str:
         return self.sent.body.decode()
@@ -261,6 +267,11 @@ class SlowDown:
     ended: float
 
 
+def part_in_sets(broker: Client, queue: str) -> Any:
+    """Return what `MemoryBroker.job_queue` gives to the source of a job that takes part in sets."""
+    return broker.job_queue(queue, None, member=True, closing=queue == CLOSING_QUEUE).source._in_sets()
+
+
 class World:
     """Everything in one history. `notify(moment, *arguments)` runs the checks of a moment."""
 
@@ -269,6 +280,8 @@ class World:
     ) -> None:
         self.database = database
         """The `Database` if every handler is behind an inbox, and otherwise None."""
+        self.has_sets = False
+        """Whether the queues take part in job sets."""
         self.returned: list[Any] = []
         """For each handler call behind an inbox, the outcome that it has returned, or None."""
         self.writer: Consumer | None = None
@@ -327,6 +340,19 @@ class World:
     def ids(self, queue: str) -> set[str]:
         return {each for each, (where, _) in self.stored.items() if where == queue}
 
+    def members(self, name: str) -> dict[str, Message]:
+        """Return the members of a set that the queues have, by id."""
+        in_queues = ((each, message) for each, (queue, message) in self.stored.items() if queue in QUEUES)
+        return {each: message for each, message in in_queues if message.member_of == name}
+
+    def new_member(self, name: str | None, *behavior: Any, after: str | None = None, adds: int = 0) -> Message:
+        """Record a member or a closing job that is about to be published. `behavior` is as for `Message`."""
+        body = b"m%d" % len(self.messages)
+        sent = OutgoingMessage(body, {"name": body, "event": body}, f"key-{body.decode()}", member_of=name)
+        queue = QUEUES[0] if after is None else CLOSING_QUEUE
+        self.messages[body] = Message(queue, sent, *behavior, member_of=name, after=after, adds=adds)
+        return self.messages[body]
+
     def is_suspect(self, visit: Visit) -> bool:
         return visit.attempt == self.max_attempts + 1
 
@@ -344,7 +370,7 @@ class World:
         return any(
             each.began <= until
             and each.ended >= since
-            and each.queue in (None, queue.removeprefix("dead-"))
+            and each.queue in (None, queue.removesuffix(".dead"))
             and each.process in (None, process)
             and (each.costly or not costly)
             and not (each.spares_leases and leased)
@@ -473,6 +499,7 @@ class World:
             limit=options.limit,
             settles=SettlementMode.ALONE if options.alone else SettlementMode.TOGETHER,
             **({"fair": True} if consumer.is_fair else {}),
+            **({"in_sets": part_in_sets(broker, consumer.queue)} if self.has_sets else {}),
         )
         common = {"name": consumer.name, "policy": self.policy(consumer.queue), "concurrency": options.concurrency}
         common |= {"rate": options.rate} | ({"stuck_after": options.stuck_after} if HAS_STATES else {})
@@ -581,6 +608,8 @@ class World:
         await trio.lowlevel.checkpoint_if_cancelled()  # a cancelled handler has no outcome
         if process.broker.crashed:
             await trio.sleep_forever()
+        for visit in batch:
+            self._add_member(visit.message)
         results = [visit.message.result if visit.message.times > 0 else "ack" for visit in batch]
         shared = next((each for each in ("crash", "raise", "refused") if each in results), None)
         shared = "outage" if self.outages and shared != "crash" else shared
@@ -596,6 +625,13 @@ class World:
         if shared is not None:
             raise HandlerError if shared == "raise" else ServiceError
         return [self._outcome(visit, result) for visit, result in zip(batch, results, strict=True)]
+
+    def _add_member(self, parent: Message) -> None:
+        if parent.adds:
+            child = self.new_member(parent.member_of, parent.seconds, "ack", 1, adds=parent.adds - 1)
+            parent.adds = 0
+            self.server.fill(child.queue, [child.sent])
+            child.confirmed = True
 
     def _outcome(self, visit: Visit, result: str) -> Any:
         outcome = OUTCOMES[result]
