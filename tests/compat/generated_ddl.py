@@ -64,6 +64,9 @@ def generate(dialect: str) -> str:
     scripts["paused jobs"] = broker.pauses().ddl(dialect)
     scripts["fair job"] = job_ddl(broker, Job("syncs", int, fair=True))
     scripts["limits"] = broker.limits().ddl(dialect)
+    scripts["member of job sets"] = job_ddl(broker, Job("parts", int, member=True))
+    scripts["closing job"] = job_ddl(broker, Job("finish", int, closing=True))
+    scripts["closing job of a nested set"] = Table.standard("finish", member=True, closing=True).ddl(dialect)
     lines = []
     for shape, script in scripts.items():
         code = (line.partition("--")[0].rstrip() for line in script.splitlines())

@@ -6,6 +6,7 @@ Releases before the latest run only under `--long`.
 import itertools
 import json
 import os
+import re
 import select
 import subprocess
 import sys
@@ -487,6 +488,43 @@ def test_a_release_that_knows_no_fair_jobs_shares_a_fair_table(backend: Backend,
     new.stop()
     old.resume()
     assert old.next() == ["emails", "waits", 1]
+
+
+@pairs(variants("lease", long=("mariadb", "mysql")), RELEASES[-1:])
+async def test_a_release_that_knows_no_job_sets_handles_members(backend: Backend, workers: list[WorkerProcess]) -> None:
+    old, new = workers
+
+    def sets_in(table: str) -> list[str | None]:
+        return [name for (name,) in backend.run(f"SELECT member_of FROM {table}")]  # noqa: S608 -- constants
+
+    # The column is added while the release runs, after it has made a dead letter with the earlier columns.
+    old.open_app(url=url_of(backend), reject="bounced")
+    old.publish_note(job="emails", text="bounced")
+    assert old.next() == ["emails", "bounced", 1]
+    await until(lambda: backend.run("SELECT id FROM dead_emails"), TIMEOUT)
+    backend.run("DELETE FROM dead_emails")
+    script = Table.standard("emails", member=True).ddl(dialect_of(backend))
+    declaration = re.search(r"member_of\W? (.*),", script)[1]
+    for table in ("dead_emails", "emails"):
+        backend.run(f"ALTER TABLE {table} ADD member_of {declaration}")
+    run_script(backend, script)
+
+    # Its retries, dead letters and replays keep the set's name.
+    old.resume(retries=1, delay=3600.0)
+    new.open_and_close_set(url=url_of(backend), texts=["bounced", "retried"])
+    assert sorted([old.next(), old.next()]) == [["emails", "bounced", 1], ["emails", "retried", 1]]
+    await until(lambda: sets_in("dead_emails"), TIMEOUT)
+    assert old.replay_emails(url=url_of(backend)) == [["bounced", "out of stock"]]
+    assert old.next() == ["emails", "bounced", 1]
+    await until(lambda: not backend.run("SELECT id FROM emails WHERE attempt = 1 OR locked_until IS NOT NULL"), TIMEOUT)
+    assert sets_in("dead_emails") == ["campaign"]
+    assert sets_in("emails") == ["campaign"]
+    assert new.next(within=SEVERAL_POLLS) is None
+
+    # It wakes no closing job, so the current version must notice that the set has ended.
+    backend.run("UPDATE emails SET due = ?", backend.choose(sqlite=0, postgres="2000-01-01", mysql="2000-01-01"))
+    assert old.next() == ["emails", "retried", 2]
+    assert new.next() == ["campaign", 1]
 
 
 @pairs(variants("lease", long=("mariadb", "mysql")), ("a6c91892",))

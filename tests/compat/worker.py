@@ -278,6 +278,21 @@ class Worker:
         self._app.handle(self._jobs["emails"], max_attempts=3, on_error=RetryAfter(3600))(handle)
         self._runtime = await self._stack.enter_async_context(self._app.open())
 
+    async def open_and_close_set(self, url, texts):
+        """Publish emails as the members of a set, but do not handle them. Its closing job reports `[name, failed]`."""
+
+        async def close(delivery):
+            progress = await self._app.job_set(delivery.after).progress()
+            self._report.send_nowait([delivery.after, progress.failed])
+
+        emails = actors.Job("emails", Note, member=True)
+        summaries = actors.Job("summaries", int, closing=True)
+        self._app = actors.App(SqlBroker(url, poll_interval=0.03), close_timeout=30.0)
+        self._app.handle(summaries)(close)
+        self._runtime = await self._stack.enter_async_context(self._app.open(create=True))
+        await self._app.publish_many(emails, map(Note, texts), member_of="campaign")
+        await self._app.publish(summaries, 0, after="campaign")
+
     async def ticks(self):
         """Return the time of each tick that the app has handled."""
         return self._calls

@@ -400,3 +400,95 @@ CREATE TABLE IF NOT EXISTS `job_limits_keys` (
     `next_at` DOUBLE NOT NULL,
     PRIMARY KEY (`queue`, `partition_key`)
 ) ENGINE=InnoDB;
+
+-- member of job sets
+CREATE TABLE IF NOT EXISTS `parts` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `member_of` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL,
+    INDEX `parts_due` (`due`, `id`),
+    INDEX `parts_members` (`member_of`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `dead_parts` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `member_of` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL,
+    INDEX `dead_parts_members` (`member_of`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `job_set_tables` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `name` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL,
+    `kind` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL
+) ENGINE=InnoDB;
+
+-- closing job
+CREATE TABLE IF NOT EXISTS `finish` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `unique_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL,
+    UNIQUE (`unique_key`),
+    INDEX `finish_due` (`due`, `id`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `dead_finish` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `unique_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `job_set_tables` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `name` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL,
+    `kind` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL
+) ENGINE=InnoDB;
+
+-- closing job of a nested set
+CREATE TABLE IF NOT EXISTS `finish` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `unique_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `member_of` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL,
+    UNIQUE (`unique_key`),
+    INDEX `finish_due` (`due`, `id`),
+    INDEX `finish_members` (`member_of`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `dead_finish` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `unique_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `member_of` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL,
+    INDEX `dead_finish_members` (`member_of`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `job_set_tables` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `name` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL,
+    `kind` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL
+) ENGINE=InnoDB;

@@ -400,3 +400,95 @@ CREATE TABLE IF NOT EXISTS job_limits_keys (
     next_at REAL NOT NULL,
     PRIMARY KEY (queue, partition_key)
 ) WITHOUT ROWID;
+
+-- member of job sets
+CREATE TABLE IF NOT EXISTS parts (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    member_of TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS parts_due ON parts (due, id);
+CREATE INDEX IF NOT EXISTS parts_members ON parts (member_of) WHERE member_of IS NOT NULL;
+CREATE TABLE IF NOT EXISTS dead_parts (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    member_of TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS dead_parts_members ON dead_parts (member_of) WHERE member_of IS NOT NULL;
+CREATE TABLE IF NOT EXISTS job_set_tables (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    name TEXT NOT NULL,
+    kind TEXT NOT NULL
+);
+
+-- closing job
+CREATE TABLE IF NOT EXISTS finish (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    unique_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL,
+    UNIQUE (unique_key)
+);
+CREATE INDEX IF NOT EXISTS finish_due ON finish (due, id);
+CREATE TABLE IF NOT EXISTS dead_finish (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    unique_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+CREATE TABLE IF NOT EXISTS job_set_tables (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    name TEXT NOT NULL,
+    kind TEXT NOT NULL
+);
+
+-- closing job of a nested set
+CREATE TABLE IF NOT EXISTS finish (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    unique_key TEXT,
+    member_of TEXT,
+    headers TEXT,
+    body BLOB NOT NULL,
+    UNIQUE (unique_key)
+);
+CREATE INDEX IF NOT EXISTS finish_due ON finish (due, id);
+CREATE INDEX IF NOT EXISTS finish_members ON finish (member_of) WHERE member_of IS NOT NULL;
+CREATE TABLE IF NOT EXISTS dead_finish (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    unique_key TEXT,
+    member_of TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS dead_finish_members ON dead_finish (member_of) WHERE member_of IS NOT NULL;
+CREATE TABLE IF NOT EXISTS job_set_tables (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    name TEXT NOT NULL,
+    kind TEXT NOT NULL
+);

@@ -13,6 +13,7 @@ from actors.admin import check
 from links.sql import Inbox, InboxTable, Outbox, OutboxTable, SqlBroker, Table
 from settlement import DeadLetter, Policy
 from tests.support.outbox_fixtures import BOTH, RECORDS, made
+from tests.support.sqlalchemy_engines import engine_for
 from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.slow
@@ -46,11 +47,6 @@ DEFINITIONS = [
 )
 def tables(request, tmp_path):
     return made(request.param, tmp_path, request)
-
-
-def engine_for(tables):
-    driver = "sqlite" if tables.lite else "mysql+pymysql" if tables.mysql else "postgresql+psycopg"
-    return sqlalchemy.create_engine(sqlalchemy.make_url(tables.url).set(driver), poolclass=sqlalchemy.NullPool)
 
 
 def metadata_of(*definitions):
