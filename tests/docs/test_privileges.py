@@ -15,7 +15,7 @@ from links.sql import Inbox, InboxTable, SqlBroker, Table, transaction
 from settlement import Ack, Backoff, DeadLetter, Policy
 from tests.support.manual_pages import Page, statements
 from tests.support.outbox_fixtures import BOTH, answering, made
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import PATIENCE, until
 
 PAGE = Page("running-the-database")
 ORDERS = Table.standard("orders")
@@ -196,3 +196,35 @@ async def test_the_stated_privileges_are_enough_for_limits(dialect, tmp_path, re
             for number in range(2):
                 await app.publish(job, number, key="ada")
             await runtime.wait_for("orders", acked=2, within=PATIENCE)
+
+
+@pytest.mark.parametrize("dialect", BOTH[1:])
+async def test_the_stated_privileges_are_enough_for_job_sets(dialect, tmp_path, request):
+    tables = made(dialect, tmp_path, request)
+    part = Job("parts", int, member=True)
+    finish = Job("finish", int, closing=True)
+    for job in (part, finish):
+        await tables.broker().create(job)
+    paragraph = re.search(r"\[Job sets\]\S+ need (.*?), and (.*?)\. Workers(.*?)\. Cancelling(.*?)\.", PAGE.text, re.S)
+    listing, reading, working, cancelling = (re.findall(r"[A-Z]{6}", each) for each in paragraph.groups())
+
+    def grants(privileges, *names):
+        return [(privilege, name) for privilege in privileges for name in names]
+
+    shared = grants(listing, "job_set_tables") + grants(reading, "parts", "dead_parts", "finish")
+    with (
+        user(tables, shared + grants(["INSERT", *cancelling], "parts", "finish")) as web_url,
+        user(tables, shared + grants(working, "finish") + grants(["ALL"], "parts", "dead_parts")) as worker_url,
+    ):
+        web = App(SqlBroker(web_url))
+        async with web.open(consume=False):
+            for name in ("cancelled", "finished"):
+                await web.publish(part, 0, member_of=name)
+                await web.publish(finish, 0, after=name)
+            assert (await web.job_set("cancelled").progress()).waiting == 1
+            assert await web.job_set("cancelled").cancel() == 2
+
+        worker = App(SqlBroker(worker_url))
+        worker.handle(part)(lambda _: None)
+        async with worker.open():
+            await until(lambda: tables.run("SELECT id FROM finish WHERE due < '2100-01-01'"))

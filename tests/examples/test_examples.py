@@ -284,7 +284,7 @@ def test_an_unknown_name_lists_the_examples() -> None:
 
     assert result.returncode == 2
     assert result.stderr.startswith("unknown example 'sigtrem'; choose from: ")
-    names = "amqp_orders hello orders outbox own_table payments pubsub_orders signup sigterm webhooks"
+    names = "amqp_orders documents hello orders outbox own_table payments pubsub_orders signup sigterm webhooks"
     assert result.stderr.partition("choose from: ")[2].strip() == names
 
 

@@ -8,7 +8,7 @@ import trio
 from alembic import command
 from alembic.config import Config
 
-from actors import Job, Subscription, open_runtime
+from actors import App, Job, Subscription, open_runtime
 from actors.admin import check
 from links.sql import Inbox, InboxTable, Outbox, OutboxTable, SqlBroker, Table
 from settlement import DeadLetter, Policy
@@ -37,6 +37,8 @@ DEFINITIONS = [
     Table.standard("plain"),
     Table.standard("keyed", unique_key=True, priority=True, id_type="uuid"),
     Table.standard("in-order", ordered=True, id_type="text"),
+    Table.standard("parts", member=True),
+    Table.standard("m" * 54, member=True, closing=True),
     Table.standard("l" * 58, unique_key=True, ordered=True),
     Table("shared", id="id", group="group", dead_at="died at", fifo=True, **{role: role for role in ROLES}),
 ]
@@ -147,6 +149,46 @@ async def test_a_job_gains_unique_keys_by_a_migration(tables, project, begun_by)
     for count, job in enumerate([Job("mail", int), Job("mail", int, unique_key=True)], 1):
         project.migrate(job, SEEN)
         await use(job, count)
+
+
+@pytest.mark.parametrize("begun_by", ["alembic", "create"])
+async def test_jobs_come_to_take_part_in_sets_by_a_migration(tables, project, begun_by):
+    plain = [Job("part", int), Job("finish", int)]
+    if begun_by == "create":
+        for job in plain:
+            await tables.broker().create(job)
+    project.migrate(*plain)
+    before = structure(tables)
+    part = Job("part", int, member=True)
+    finish = Job("finish", int, closing=True)
+    project.migrate(part, finish)
+    app = App(tables.broker())
+    failed = []
+
+    @app.handle(part)
+    async def reject(delivery):
+        return DeadLetter("no")
+
+    @app.handle(finish)
+    async def close(delivery):
+        failed.append((await app.job_set(delivery.after).progress()).failed)
+
+    for job in (part, finish):
+        assert [each.text for each in await check(app.subscription(job)) if each.level != "info"] == []
+    async with app.open() as runtime:
+        await app.publish(part, 1, member_of="album")
+        await app.publish(finish, 1, after="album")
+        await runtime.wait_for("finish", acked=1, within=PATIENCE)
+    assert failed == [1]
+    for name in ("part", "dead_part"):
+        _, _, indexes, *_ = structure(tables)[name]
+        assert ["member_of"] in [each["column_names"] for each in indexes]
+
+    # The list of tables stays for as long as one job needs it.
+    project.migrate(finish)
+    assert {*structure(tables)} == {"finish", "dead_finish", "job_set_tables"}
+    command.downgrade(project.config, "-2")
+    assert {*structure(tables)} == {*before}
 
 
 @pytest.mark.sqlite
