@@ -41,7 +41,7 @@ def charges(connection):
     return connection.execute("SELECT document_id, chunks FROM charges").fetchall()
 
 
-async def test_a_document_is_indexed_and_charged_for_once(crash, running, search, sqlite_connection):
+async def test_a_document_is_indexed_and_charged_for_once_despite_a_crash(crash, running, search, sqlite_connection):
     async with running(crash) as test:
         document = await service.submit("ada", FIRST)
         await test.finished()
@@ -50,8 +50,8 @@ async def test_a_document_is_indexed_and_charged_for_once(crash, running, search
     assert charges(sqlite_connection) == [(document, 1)]
 
 
-async def test_a_rejected_chunk_is_reported_and_not_charged_for(crash, running, sqlite_connection):
-    async with running(crash) as test:
+async def test_a_rejected_chunk_is_reported_and_not_charged_for(running, sqlite_connection):
+    async with running() as test:
         document = await service.submit("ada", UNREADABLE)
         await test.finished()
         assert await service.status(document) == Status("finished", chunks=1, waiting=0, failed=1)

@@ -90,6 +90,16 @@ async def test_a_name_that_is_used_again_counts_the_earlier_dead_letters(tables,
 
 
 @on_sqlite
+async def test_the_first_programs_set_runs_in_memory(tables, capsys):
+    albums = load()
+    async with albums.app.testing() as test:
+        await albums.app.publish_many(albums.RESIZE, ["a.jpg", "c.txt"], member_of="album-42")
+        await albums.app.publish(albums.ZIP_ALBUM, 42, after="album-42")
+        await test.finished()
+    assert capsys.readouterr().out == "album 42: 1 failed\n"
+
+
+@on_sqlite
 def test_the_test_passes(tables, tmp_path, monkeypatch):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
@@ -288,7 +298,8 @@ async def test_cancelling_stops_a_running_handler(tables):
 @pytest.mark.parametrize(
     ("tables", "source"),
     [
-        *(pytest.param(*each.values, "check", marks=each.marks) for each in BOTH),
+        pytest.param("sqlite", "check", marks=pytest.mark.sqlite),
+        *(pytest.param(*each.values, "check", marks=[*each.marks, pytest.mark.long]) for each in BOTH[1:]),
         pytest.param("postgresql", "page", marks=pytest.mark.postgres),
     ],
     indirect=["tables"],

@@ -205,7 +205,7 @@ async def test_the_stated_privileges_are_enough_for_job_sets(dialect, tmp_path, 
     finish = Job("finish", int, closing=True)
     for job in (part, finish):
         await tables.broker().create(job)
-    paragraph = re.search(r"\[Job sets\]\S+ need (.*?), and (.*?)\. Workers(.*?)\. Cancelling(.*?)\.", PAGE.text, re.S)
+    paragraph = re.search(r"(?s)\[Job sets\]\S+ need (.*?), and (.*?)\. Workers(.*?)\. Cancelling(.*?)\.", PAGE.text)
     listing, reading, working, cancelling = (re.findall(r"[A-Z]{6}", each) for each in paragraph.groups())
 
     def grants(privileges, *names):

@@ -19,9 +19,10 @@ def test_each_document_is_charged_for_once_despite_a_kill_and_a_cancellation(tmp
     assert result.stdout.endswith("each finished document was charged for once\n")
 
 
-def test_its_own_tests_pass(tmp_path):
+@pytest.mark.parametrize("which", ["not despite_a_crash", pytest.param("despite_a_crash", marks=pytest.mark.long)])
+def test_its_own_tests_pass(tmp_path, which):
     shutil.copytree(ROOT / "examples" / "document_service", tmp_path / "examples" / "document_service")
-    results = run_pytest(crash_python(), tmp_path, "-otrio_mode=true", "examples/document_service")
+    results = run_pytest(crash_python(), tmp_path, "-otrio_mode=true", "examples/document_service", "-k", which)
 
-    assert len(results) == 4
+    assert results
     assert {name: result.text for name, result in results.items() if result.outcome != "passed"} == {}

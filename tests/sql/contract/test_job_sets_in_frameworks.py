@@ -1,4 +1,4 @@
-"""Job sets in the transactions of SQLAlchemy and Django, and in Django's migrations. `test_alembic.py` has Alembic's."""
+"""Job sets in the transactions of SQLAlchemy and Django, and in Django's migrations."""
 
 import asyncio
 from contextlib import closing
