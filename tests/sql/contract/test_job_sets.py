@@ -2,6 +2,7 @@
 
 import threading
 from contextlib import AsyncExitStack
+from functools import partial
 
 import pytest
 import trio
@@ -11,10 +12,11 @@ from actors.admin import Filter, SetProgress
 from links.errors import LinkRefused, PublishNotAccepted
 from links.set_store import in_sets
 from links.sql import SqlBroker, Table, insert, insert_many, transaction
+from links.sql.sets.store import SqlSetStore
 from settlement import DeadLetter
 from tests.support.own_tables import everywhere, on_servers
 from tests.support.sql_variants import record_calls
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 # ruff: noqa: S608 -- the tests' own names
 
@@ -24,6 +26,12 @@ PART = Job("part", int, member=True)
 OTHER = Job("other", int, member=True)
 CLOSE = Job("finish", str, closing=True)
 INNER = Job("inner_set", str, closing=True, member=True)
+
+
+@pytest.fixture(autouse=True)
+def frequent_sweeps(monkeypatch):
+    monkeypatch.setattr("actors.supervision.set_waker.pause_after_sweep", lambda _: 0)
+    monkeypatch.setattr("actors.supervision.set_waker.SPACING", 0.05)
 
 
 def app_on(site, *jobs):
@@ -187,6 +195,24 @@ async def test_a_retired_job_holds_up_no_set_until_its_table_is_back(site):
 
 
 @everywhere
+async def test_closing_jobs_are_woken_in_a_table_that_was_dropped_and_made_again(site, monkeypatch):
+    monkeypatch.setattr("links.sql.sets.store._BETWEEN_LOOKS_FOR_MISSING", 0)
+    await create(site, INNER)
+    with site.connection() as connection:
+        insert(connection, INNER, "", after="gone")
+        connection.commit()
+    site.run("DROP TABLE inner_set")
+    app, _ = closer(site)
+
+    async with app.open(create=True):
+        await create(site, INNER)
+        with site.connection() as connection:
+            insert(connection, INNER, "", after="album")
+            connection.commit()
+        await until(partial(app.jobs(INNER).list, Filter(state="ready")))
+
+
+@everywhere
 async def test_cancelling_ends_members_that_multiply_in_their_transactions(site):
     app, closed = closer(site, INNER)
     calls = []
@@ -212,6 +238,29 @@ async def test_cancelling_ends_members_that_multiply_in_their_transactions(site)
 
     assert [site.bodies(table) for table in ("part", "other", "inner_set", "finish")] == [[]] * 4
     assert closed == []
+
+
+@everywhere
+async def test_closing_jobs_that_are_checked_together_each_get_their_own_answer(site):
+    await create(site, PART, CLOSE)
+    with site.connection() as connection:
+        for number in range(16):
+            insert(connection, CLOSE, "", after=str(number))
+        for number in range(1, 16, 2):
+            insert(connection, PART, 0, member_of=str(number))
+        connection.commit()
+    app = app_on(site)
+    closed = []
+
+    @app.handle(CLOSE, concurrency=16)
+    async def close(delivery):
+        closed.append(int(delivery.after))
+
+    await app.jobs(CLOSE).run_now(Filter())
+    async with app.open() as runtime:
+        await runtime.wait_for("finish", acked=8, delayed=8, within=PATIENCE)
+
+    assert sorted(closed) == [*range(0, 16, 2)]
 
 
 @everywhere
@@ -263,10 +312,7 @@ async def test_open_sets_are_neither_claimed_nor_written_by_an_idle_worker(site,
             insert(connection, CLOSE, "", after=str(number))
         connection.commit()
     before = site.run("SELECT id, due, attempt FROM finish ORDER BY id")
-    monkeypatch.setattr("actors.supervision.set_waker.pause_after_sweep", lambda _: 0)
-    sweeps = record_calls(
-        monkeypatch, type(in_sets(site.broker().job_queue("x", None, closing=True).source).store), "wake"
-    )
+    sweeps = record_calls(monkeypatch, SqlSetStore, "wake")
     app, _ = closer(site)
 
     async with app.open() as runtime:
