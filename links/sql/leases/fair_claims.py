@@ -74,7 +74,7 @@ class FairClaim(KeyedClaim[FairTurns]):
         if not turns.may_skip_search(started):
             return await settle_at_once(self.store, session, actions, tokens)
 
-        wanted = self._divide(request.limit, turns.offer(request.excludes))
+        wanted = self._divide(request.limit, turns.offer())
         result = await self.store.settle_and_claim_keys(session, actions, tokens, wanted, request)
         if result is None:
             return None
@@ -82,6 +82,10 @@ class FairClaim(KeyedClaim[FairTurns]):
         if claimed is not None:
             self.search.add(self._note(wanted, claimed, started))
         return Settled(changed, claim_ended=not self.search.has_room)
+
+    def found_empty(self) -> None:
+        super().found_empty()
+        self._turns.time_passed(time.monotonic())  # Otherwise each of those times would cause one poll after another.
 
     async def _built_in(self, session: Session) -> None:
         turns = self._turns
@@ -122,7 +126,7 @@ class FairClaim(KeyedClaim[FairTurns]):
 
         return [(key, row_id if may_start(key) else None) for key, row_id, *_ in found]
 
-    def _divide(self, room: int, keys: Mapping[Any, Any]) -> dict[Any, int]:
+    def _divide(self, room: int, keys: Sequence[Any]) -> dict[Any, int]:
         """Return how many rows to ask of each of the first keys in line."""
         wanted = divide(min(room, self.store.rows_per_statement), keys)
         if self._limit is None:
@@ -134,7 +138,6 @@ class FairClaim(KeyedClaim[FairTurns]):
         """End the turns of the keys that a statement has asked for, and note when each may have a row again."""
         turns = self._turns
         turns.turns_ended(wanted)
-        turns.served({row.id: row.key for row in claimed.rows})
         for key in claimed.busy:
             turns.expect(key, time.monotonic() + _AFTER_BUSY_KEY)
 
@@ -146,9 +149,9 @@ class FairClaim(KeyedClaim[FairTurns]):
                 self._keys_have_more = True
         return leased(claimed.rows, 0)
 
-    async def _lease_heads(self, session: Session, heads: Mapping[Any, Any]) -> None:
+    async def _serve_line(self, session: Session) -> None:
         search = self.search
-        wanted = self._divide(search.rest.limit, heads)
+        wanted = self._divide(search.rest.limit, self._turns.offer())
 
         async def lease(some: Mapping[Any, int]) -> ClaimResult:
             started = time.monotonic()

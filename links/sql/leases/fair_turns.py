@@ -1,7 +1,6 @@
-"""Remember, between one link's claims, which keys of a fair table are served next.
+"""Keep the line of a fair table's keys, as `key_turns` describes.
 
-Keys wait in line as in `key_turns`, but a claim takes rows by key, so the line holds keys where that holds the ids of
-their heads. Two more things can put a key in line:
+A claim takes rows by key, so the line holds only the keys. Besides a search, two things can put a key in line:
 
 * For a short while after a search has seen every key with work, a key whose row is being settled goes to the back of
   the line. A few busy keys then need no search for each row.
@@ -29,10 +28,11 @@ _BETWEEN_CLEAN_UPS: Final = 10.0
 
 
 class FairTurns(KeyTurns):
-    """The keys of a fair table that wait for their turns. It does no I/O, and is given times by `time.monotonic`."""
+    """The keys of a fair table that wait for their turns."""
 
     def __init__(self) -> None:
         super().__init__()
+        self._line: dict[Any, None] = {}
         self._repeats_until = -math.inf
         self._next_times: dict[Any, float] = {}
         """By key, when it is expected to be allowed a row again."""
@@ -42,17 +42,22 @@ class FairTurns(KeyTurns):
 
     # --- what to do next
 
+    @property
+    def in_line(self) -> int:
+        return len(self._line)
+
     def is_uncontended(self, now: float) -> bool:
         return now < self._repeats_until and not self.has_keyless and not self.laps.is_under_way
 
-    def offer(self, excludes: Callable[[Any], bool]) -> dict[Any, Any]:
-        return dict(islice(self._heads.items(), KeyStatements.PAGE))
+    def offer(self) -> list[Any]:
+        """Return up to a page of the keys whose turn is next."""
+        return [*islice(self._line, KeyStatements.PAGE)]
 
-    def take_freed(self, in_flight: Callable[[Any], bool]) -> list[Any]:
+    def take_freed(self, excludes: Callable[[Any], bool]) -> list[Any]:
         come = [*islice(self._times_come, KeyStatements.PAGE)]
         for key in come:
             del self._times_come[key]
-        return [*dict.fromkeys((*come, *super().take_freed(in_flight)))]
+        return [*dict.fromkeys((*come, *super().take_freed(excludes)))]
 
     @property
     def first_next_time(self) -> float | None:
@@ -66,8 +71,8 @@ class FairTurns(KeyTurns):
     # --- what has happened
 
     def heads_found(self, found: Iterable[Sequence[Any]], excludes: Callable[[Any], bool]) -> int:
-        keys = {key: key for key, row_id, *_ in found if row_id is not None}
-        self._heads |= keys
+        keys = {row[0]: None for row in found if row[1] is not None}
+        self._line |= keys
         return len(keys)
 
     def every_key_seen(self, now: float) -> None:
@@ -79,18 +84,18 @@ class FairTurns(KeyTurns):
         if not self.is_uncontended(now):
             return
         for row_id in ids:
-            key = self._served.get(row_id)
+            key, _ = self._served.get(row_id, (None, None))
             if key is not None and self._next_times.get(key, now) <= now:
-                self._heads.setdefault(key, key)
+                self._line.setdefault(key)
 
     def turns_ended(self, keys: Iterable[Any]) -> None:
         """Take keys out of the line, because a claim has tried them."""
         for key in keys:
-            self._heads.pop(key, None)
+            self._line.pop(key, None)
             self._times_come.pop(key, None)
 
     def turns_unused(self, keys: Mapping[Any, Any]) -> None:
-        super().turns_unused({key: key for key in keys.values()})
+        self._line = dict.fromkeys(keys.values()) | self._line
 
     def expect(self, key: Any, when: float) -> None:
         """Note that a key may be allowed a row at a later time. Of two such times, the earlier counts."""
@@ -99,7 +104,7 @@ class FairTurns(KeyTurns):
             self._next_times = dict(heapq.nsmallest(_NEXT_TIMES, self._next_times.items(), key=itemgetter(1)))
 
     def time_passed(self, now: float) -> None:
-        """Note that a search begins now, so that it has to look at the keys whose next times have come."""
+        """Stop waiting for the next times that have come. The next search has to look at their keys."""
         for key in [key for key, when in self._next_times.items() if when <= now]:
             del self._next_times[key]
             self._times_come[key] = None

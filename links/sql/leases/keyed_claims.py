@@ -1,7 +1,7 @@
 """Search an ordered or fair table for keys that have work, so that its keys take turns.
 
-`key_turns` explains *heads*, and `key_laps` explains *laps*, *pages* and *waiting* keys. A claim takes these steps, and
-stops as soon as it has enough rows:
+`KeyStatements` finds each key's *head*, and `key_laps` explains *laps*, *pages* and *waiting* keys. A claim takes these
+steps, and stops as soon as it has enough rows:
 
 1. Lease the heads that have been read already, and then any rows without a key that have been noticed.
 2. If a lap is under way, continue it to its end.
@@ -31,7 +31,7 @@ from __future__ import annotations
 
 import time
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, Generic, TypeVar
 
 from links.sql.consuming.claims import ClaimRequest, ClaimResult
@@ -58,8 +58,7 @@ class KeyedClaim(Claim, Generic[T]):
     @property
     def result(self) -> ClaimResult:
         result = self.search.result
-        suspect = self._turns.suspect
-        return result._replace(complete=result.complete and self.searched, again_in=self._again_in, missed_head=suspect)
+        return result._replace(complete=result.complete and self.searched, again_in=self._again_in)
 
     def found_empty(self) -> None:
         super().found_empty()
@@ -77,8 +76,8 @@ class KeyedClaim(Claim, Generic[T]):
         return self.store.candidates_query(ClaimRequest(1))
 
     @abstractmethod
-    async def _lease_heads(self, session: Session, heads: Mapping[Any, Any]) -> None:
-        """Lease rows for the first of these keys, as far as the claim has room. This ends at least one key's turn."""
+    async def _serve_line(self, session: Session) -> None:
+        """Lease rows for the first keys in line, as far as the claim has room. This ends at least one key's turn."""
 
     async def _allowed(self, session: Session, found: Rows) -> Rows:
         """Return the (key, head id) rows of a query, with None as the head of each key that a limit makes wait."""
@@ -87,21 +86,8 @@ class KeyedClaim(Claim, Generic[T]):
     async def _built_in(self, session: Session) -> None:
         if self._is_empty:  # a search would write nothing, so it would show nothing about the table
             return
-        turns = self._turns
-        now = time.monotonic()
         self.searched = True
-        was_idle = turns.is_idle
-        turns.search_began()
-
-        if (suspect := turns.suspect_to_check(now)) is not None:
-            turns.suspect_check_began(now)
-            if not await self._keys.is_locked(session, *suspect):
-                turns.suspect_was_not_locked()
-
-        self.search.complete = await self._search(session, now + TIMING.key_search)
-        served_whole_lap = was_idle and turns.is_idle and not turns.laps.had_several_pages
-        if self.search.complete or served_whole_lap:
-            turns.every_key_served(time.monotonic())
+        self.search.complete = await self._search(session, time.monotonic() + TIMING.key_search)
 
     async def _peek(self, session: Session) -> tuple[Rows, bool]:
         """Return the keys whose rows have become due last, and whether no other key has any."""
@@ -187,9 +173,8 @@ class KeyedClaim(Claim, Generic[T]):
         turns = self._turns
         search = self.search
         while search.has_room:
-            if turns.has_heads:
-                if heads := turns.offer(search.rest.excludes):
-                    await self._lease_heads(session, heads)
+            if turns.in_line:
+                await self._serve_line(session)
             elif turns.has_keyless:
                 turns.keyless_turn_began()
                 await super()._built_in(session)

@@ -35,6 +35,7 @@ from links.sql.leases.key_turns import KeyTurns
 from links.sql.leases.keyed_claims import KeyedClaim
 from links.sql.leases.lost_claims import LostClaims
 from links.sql.leases.ordered_claims import OrderedClaim
+from links.sql.leases.ordered_turns import OrderedTurns
 from links.sql.leases.releases import LeaseReleases
 from links.sql.leases.renewals import LeaseRenewals
 from links.sql.leases.rows import LeasedRow, LeasedRows, State, row_of
@@ -66,11 +67,11 @@ _ANY_TABLE: Final = (Claim, None)
 """The merge key of routine polls."""
 
 
-def _new_turns(spec: QueueSpec) -> KeyTurns | None:
+def _new_turns(spec: QueueSpec) -> FairTurns | OrderedTurns | None:
     """Return the record of whose turn it is, or None if the table's keys do not take turns."""
     if spec.table.fair:
         return FairTurns()
-    return KeyTurns() if spec.table.ordered else None
+    return OrderedTurns() if spec.table.ordered else None
 
 
 class LeaseLink(SqlLink[R]):
@@ -110,6 +111,7 @@ class LeaseLink(SqlLink[R]):
         self._ahead: list[Received[R]] = []
         """The rows that have been claimed, and that `receive` has not returned yet."""
         self._claims_ahead = True
+        """Whether rows may be claimed before `receive` asks for them. False if they might not be able to start."""
         self._watches_ahead = False
         """Whether a timer is running that will look for rows in `_ahead` which have waited too long."""
         self._backlog = False
@@ -260,8 +262,8 @@ class LeaseLink(SqlLink[R]):
         turns = self._turns
         if self._backlog or self._claim_failed or "claim" in spec.custom:  # a merged poll would not check the table
             return ()
-        if turns is not None and (not turns.is_idle or turns.suspect is not None):
-            return ()  # only a claim of its own ends a lap, or learns that a head is no longer locked
+        if turns is not None and not turns.may_merge_poll:
+            return ()
         if not self._schedule.woken:
             return (_ANY_TABLE,)
         if spec.group is not None and turns is None:  # a notification may have woken all groups of the table
@@ -332,6 +334,8 @@ class LeaseLink(SqlLink[R]):
         self._rows.claimed(found)
         if found:
             self._store.claim_sizes.received(len(found), total_size(found.values()))
+            if self._turns is not None:
+                self._turns.served({row.id: (row.key, row_of(found[row.id])) for row in rows if row.key is not None})
             if self.context.spec.key_limit is not None:
                 self._note_limited(self.context.spec.key_limit.limit, found.values())
 
@@ -378,7 +382,7 @@ class LeaseLink(SqlLink[R]):
             worthwhile = self._backlog
         elif not (store.claims_keys_ahead or isinstance(turns, FairTurns)):  # A fair key's next turn spares a search.
             worthwhile = False
-        elif turns.has_heads:
+        elif turns.in_line:
             worthwhile = True
         else:
             successors = True
@@ -418,10 +422,8 @@ class LeaseLink(SqlLink[R]):
             # A settlement that fails again and again must not cost one key after another its turn.
             if surplus := {row.id: row.key for row in rows[settle.room :] if row.key is not None}:
                 turns.turns_unused(surplus)
-        elif not claim.searched:
-            turns.served({row.id: row.key for row in rows})
-            if len(kept) == len(settle.actions):
-                self._followed.update(each.token.id for each in settle.actions)
+        elif not claim.searched and len(kept) == len(settle.actions):
+            self._followed.update(each.token.id for each in settle.actions)
 
     def _skip_in_waiting_claims(self, ids: Sequence[Any]) -> None:
         for search in (each.operation.search for each in self._submissions.of(Claim)):

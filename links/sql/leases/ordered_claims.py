@@ -9,15 +9,19 @@ from typing import Any
 
 from links.sql.consuming.claims import Candidate, Candidates, ClaimRequest, ClaimResult
 from links.sql.leases.claims import Settled, leased, settle_at_once
-from links.sql.leases.key_turns import KeyTurns
 from links.sql.leases.keyed_claims import KeyedClaim
+from links.sql.leases.ordered_turns import OrderedTurns
 from links.sql.model.codec import Token
 from links.sql.model.session import Session
 from settlement.sql import SettlementAction
 
 
-class OrderedClaim(KeyedClaim[KeyTurns]):
+class OrderedClaim(KeyedClaim[OrderedTurns]):
     """Lease the heads of up to `limit` keys, or rows without a key."""
+
+    @property
+    def result(self) -> ClaimResult:
+        return super().result._replace(missed_head=self._turns.suspect)
 
     async def run_with_settlement(
         self, session: Session, actions: Sequence[SettlementAction], tokens: Sequence[Token]
@@ -40,11 +44,31 @@ class OrderedClaim(KeyedClaim[KeyTurns]):
         # If the other slots were left to a claim of the link, two smaller batches would alternate from then on.
         return Settled(changed, claim_ended=not self.search.has_room)
 
-    async def _lease_heads(self, session: Session, heads: Mapping[Any, Any]) -> None:
-        """Lease as many of these heads as the claim has room for.
+    async def _search(self, session: Session, deadline: float) -> bool:
+        turns = self._turns
+        was_idle = turns.is_idle
+        turns.search_began()
 
-        The store is offered all of them, because other consumers are working through the same ones.
+        now = time.monotonic()
+        if (suspect := turns.suspect_to_check(now)) is not None:
+            turns.suspect_check_began(now)
+            if not await self._keys.is_locked(session, *suspect):
+                turns.suspect_was_not_locked()
+
+        complete = await super()._search(session, deadline)
+        served_whole_lap = was_idle and turns.is_idle and not turns.laps.had_several_pages
+        if complete or served_whole_lap:
+            turns.every_key_served(time.monotonic())
+        return complete
+
+    async def _serve_line(self, session: Session) -> None:
+        """Lease as many of the first heads in line as the claim has room for.
+
+        The store is offered a whole page of them, because other consumers are working through the same ones.
         """
+        heads = self._turns.offer(self.search.rest.excludes)
+        if not heads:
+            return
         limit = min(self.search.rest.limit, self.store.rows_per_statement)
 
         async def lease(some: Mapping[Any, Any]) -> ClaimResult:

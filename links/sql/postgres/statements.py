@@ -381,7 +381,8 @@ class PostgresStatements(Statements[PostgresSchema]):
 class _Keys(KeyStatements):
     """The queries that search a table for keys that have work, adapted to PostgreSQL's planner.
 
-    They never find a key with an equality. The planner might then scan another index, if one key has most of the rows.
+    Those that read a key's rows in order find the key with a range. Given an equality, the planner might scan another
+    index with that order, if one key has most of the rows. Those for a key's leases are not at risk, and use one.
     """
 
     def _in_order(self, alias: str) -> str:

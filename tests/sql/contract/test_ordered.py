@@ -14,6 +14,7 @@ from actors import BatchSubscription, Subscription, open_runtime
 from links.errors import LinkRefused, PublishNotAccepted
 from links.sql import Lease, SqlBroker, Table, insert, replace, transaction
 from links.sql.leases.key_turns import KeyTurns
+from links.sql.leases.ordered_turns import OrderedTurns
 from links.sql.model.key_statements import KeyStatements
 from links.sql.model.timing import TIMING
 from settlement import Ack, DeadLetter, Drop, OutgoingMessage, Policy, Retry, RetryAfter
@@ -316,7 +317,7 @@ async def test_heads_that_others_have_taken_cost_no_round_trips(site, monkeypatc
     async with consumer(site) as first, consumer(site) as second:
         await receive(first)
         await receive(second, 5)
-        claims = record_calls(monkeypatch, KeyTurns, "tried")
+        claims = record_calls(monkeypatch, OrderedTurns, "tried")
         assert texts(await receive(first)) == ["k6/0"]
         assert len(claims) == 1
 
