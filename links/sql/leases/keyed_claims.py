@@ -14,9 +14,10 @@ steps, and stops as soon as it has enough rows:
 A claim that has searched for `TIMING.key_search` stops in the middle of its lap. The next claim follows at once, and
 peeks before step 1.
 
-Where the dialect allows, the heads of step 1 are leased in the transaction of the settlement that frees their slots. A
-busy queue then needs one round trip for each cycle, and two more for each page. The turns end only once that
-transaction has committed. If it fails, the claim runs after the settlement, and offers the same heads.
+Where the dialect allows, the heads of step 1 are leased in the transaction of the settlement that frees their slots.
+The turns end only once that transaction has committed. If it fails, the claim runs after the settlement, and offers the
+same heads. There, `PageAhead` also reads the lap's next page while the handlers run, so that the handlers of a busy
+queue wait for only one round trip in each cycle.
 
 For example, the keys 1 to 300 have five ready rows each, and each claim wants ten rows:
 
@@ -29,17 +30,20 @@ For example, the keys 1 to 300 have five ready rows each, and each claim wants t
 
 from __future__ import annotations
 
+import contextlib
 import time
 from abc import abstractmethod
 from collections.abc import Sequence
 from typing import Any, Generic, TypeVar
 
+from links.errors import LinkError
 from links.sql.consuming.claims import ClaimRequest, ClaimResult
 from links.sql.leases.claims import Claim
 from links.sql.leases.key_turns import KeyTurns
 from links.sql.leases.store import LeaseStore
 from links.sql.model.key_statements import KeyStatements, Rows
-from links.sql.model.session import Query, Session
+from links.sql.model.operation import Operation
+from links.sql.model.session import Locked, Query, Session, StatementFailed
 from links.sql.model.timing import TIMING
 
 T = TypeVar("T", bound=KeyTurns)
@@ -141,24 +145,9 @@ class KeyedClaim(Claim, Generic[T]):
 
     async def _walk(self, session: Session, deadline: float) -> bool:
         """Continue the lap through all keys or begin one, and return whether it has ended with room for more rows."""
-        turns = self._turns
-        laps = turns.laps
+        laps = self._turns.laps
         while True:  # until the deadline at most
-            started = time.monotonic()
-            # The first two pages each share their round trip with another query.
-            also: list[Query] = []
-            if not laps.is_under_way:
-                also = [self._keyless]
-            elif laps.needs_newest:
-                also = [self._keys.newest]
-            page, after, others = await self._keys.page(session, laps.after, *also)
-            page = await self._allowed(session, page)
-            if not laps.is_under_way:
-                turns.keyless_checked(ready=bool(others[0].rows))
-            elif others:
-                laps.newest_read(others[0].value)
-            turns.page_read(page, after, self.search.rest.excludes, started, time.monotonic())
-
+            await self.read_page(session)
             if not await self._serve(session):
                 return False
             if not laps.is_under_way:
@@ -167,6 +156,25 @@ class KeyedClaim(Claim, Generic[T]):
                 laps.ran_out_of_time()
                 self._again_in = 0.0
                 return False
+
+    async def read_page(self, session: Session) -> None:
+        """Put the keys of the lap's next page in line, or begin a lap. Cancellation: no effect."""
+        turns = self._turns
+        laps = turns.laps
+        started = time.monotonic()
+        # The first two pages each share their round trip with another query.
+        also: list[Query] = []
+        if not laps.is_under_way:
+            also = [self._keyless]
+        elif laps.needs_newest:
+            also = [self._keys.newest]
+        page, after, others = await self._keys.page(session, laps.after, *also)
+        page = await self._allowed(session, page)
+        if not laps.is_under_way:
+            turns.keyless_checked(ready=bool(others[0].rows))
+        elif others:
+            laps.newest_read(others[0].value)
+        turns.page_read(page, after, self.search.rest.excludes, started, time.monotonic())
 
     async def _serve(self, session: Session) -> bool:
         """Lease the rows whose turn it is, and return whether there is room for more."""
@@ -181,3 +189,19 @@ class KeyedClaim(Claim, Generic[T]):
             else:
                 return True
         return False
+
+
+class PageAhead(Operation):
+    """Read the lap's next page after a claim has ended, if a further claim of `rows` rows would have to."""
+
+    reads_only = True
+
+    def __init__(self, claim: KeyedClaim[Any], turns: KeyTurns, rows: int) -> None:
+        self._claim = claim
+        self._turns = turns
+        self._rows = rows
+
+    async def run(self, session: Session) -> None:
+        if self._turns.needs_page_for(self._rows):  # Another claim may have run since this was submitted.
+            with contextlib.suppress(StatementFailed, LinkError, Locked):  # The next claim reports it.
+                await self._claim.read_page(session)

@@ -32,7 +32,7 @@ from links.sql.leases.claims import Claim
 from links.sql.leases.fair_claims import FairClaim
 from links.sql.leases.fair_turns import FairTurns
 from links.sql.leases.key_turns import KeyTurns
-from links.sql.leases.keyed_claims import KeyedClaim
+from links.sql.leases.keyed_claims import KeyedClaim, PageAhead
 from links.sql.leases.lost_claims import LostClaims
 from links.sql.leases.ordered_claims import OrderedClaim
 from links.sql.leases.ordered_turns import OrderedTurns
@@ -356,7 +356,17 @@ class LeaseLink(SqlLink[R]):
             self._releases.release(unreadable + claimed[room:])
         if (self._backlog and not successors) or not succeeded:
             self._schedule.wake()
+        if self._backlog and self._turns is not None and isinstance(claim, KeyedClaim):
+            self._read_ahead(self._turns, claim)
         return claimed[:room]
+
+    def _read_ahead(self, turns: KeyTurns, claim: KeyedClaim[Any]) -> None:
+        """Have more keys read while the handlers run, if the next settlement's claim may need them."""
+        rows = self.context.limit
+        if self._store.claims_keys_ahead and not self._stopped and turns.needs_page_for(rows):
+            submissions = self._submissions
+            page = PageAhead(claim, turns, rows)
+            submissions.executor.submit(submissions.new(page, submissions.lane, lambda _: None))
 
     def _note_limited(self, limit: Limit, claimed: Iterable[Received[R]]) -> None:
         """Tell the runtime how soon rows that were claimed under a limit must start, and warn of any without a key."""
@@ -432,7 +442,7 @@ class LeaseLink(SqlLink[R]):
     def stop(self) -> None:
         """Claim no more, and release the rows that were claimed ahead."""
         self._stopped = self._releases.announces = True
-        for submission in self._submissions.of(Claim):
+        for submission in (*self._submissions.of(Claim), *self._submissions.of(PageAhead)):
             self._submissions.executor.withdraw(submission)
         self._releases.release([*self._ahead])
         self._ahead.clear()
