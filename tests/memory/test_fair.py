@@ -12,9 +12,11 @@ import trio.testing
 
 from actors import App, Job, Limit
 from links.memory import MemoryBroker, replay
+from links.memory.fair_link import FairLink
 from links.runtime import queues_for_test, with_key_limit
 from settlement import OutgoingMessage, RetryAfter
 from settlement.memory import PutBack
+from tests.support.keyed_jobs import MissedTurns
 from tests.support.memory_fixtures import attached, bodies, settlement_for, settlements_for
 
 pytestmark = pytest.mark.memory
@@ -134,6 +136,21 @@ async def test_the_rate_holds_across_apps_and_outlives_the_messages_of_its_key(a
     assert calls.starts["a"] == pytest.approx([0, 0.5, 1, 1.5, 2])
     assert calls.starts["b"] == pytest.approx([0, 0.5, 1, 1.5])
     assert calls.starts[None] == pytest.approx([0] * 4)
+
+
+async def test_a_message_that_misses_its_turn_keeps_its_place(autojump_clock, monkeypatch):
+    broker = MemoryBroker()
+    fill(broker, numbered("a", 4))
+    missed = MissedTurns(monkeypatch, FairLink)
+
+    async def handle(delivery):
+        missed.handle(delivery)
+
+    async with fleet(broker, handle, apps=1, concurrency=4, limited_by=ONE):
+        await drained(broker)
+
+    assert missed.released == ["a0", "a1", "a2", "a3"]
+    assert missed.started == [(name, 1) for name in missed.released]
 
 
 async def test_a_delayed_or_retried_message_holds_up_nothing(autojump_clock):

@@ -1,6 +1,5 @@
 """`Job(fair=True)`: keys take turns on every database. `test_key_limits` has the limits for each key."""
 
-import logging
 import random
 from collections import Counter
 from contextlib import AsyncExitStack
@@ -13,11 +12,12 @@ from actors import App, Job
 from links.sql import SqlBroker, Table
 from links.sql.leases.key_turns import KeyTurns
 from links.sql.model.key_statements import KeyStatements
+from links.sql.model.session import StatementFailed
 from links.sql.model.timing import TIMING
 from settlement import Ack, DeadLetter, Drop, OutgoingMessage, Retry, RetryAfter
 from tests.support.keyed_jobs import NEVER, ODD_KEYS, WORK, key_of, message, publish
 from tests.support.own_tables import everywhere, on_servers
-from tests.support.sql_variants import record_calls, shorten_retry_delays
+from tests.support.sql_variants import backends, record_calls, shorten_retry_delays
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -78,7 +78,9 @@ async def test_three_workers_finish_every_message_once_through_every_outcome(sit
 @everywhere
 @pytest.mark.parametrize(("others", "depth"), [(2, 3), (20, 3), (13, 17)])
 @pytest.mark.costly
-async def test_a_flood_gets_one_turn_in_each_round_and_needs_no_poll(site, others, depth):
+async def test_a_flood_gets_one_turn_in_each_round_and_needs_no_poll(site, monkeypatch, others, depth):
+    # If that time ran out in the middle of a round, the keys before it would get one turn more.
+    monkeypatch.setattr("links.sql.leases.fair_turns._WITHOUT_SEARCH", 0)
     keys = [f"k{number:02}" for number in range(others)]
     await publish(site, *(f"flood/{n}" for n in range(60)), *(f"{key}/{n}" for key in keys for n in range(depth)))
     app, seen = recording(site)
@@ -230,6 +232,41 @@ async def test_a_few_busy_keys_need_no_search_for_each_message(site, monkeypatch
     assert len(pages) < 6
 
 
+@backends("postgres lease", long=())
+@pytest.mark.parametrize("kind", ["fair", "ordered"])
+@pytest.mark.parametrize("fails", [False, True])
+async def test_the_next_page_of_keys_is_read_while_the_handlers_run(site, monkeypatch, kind, fails):
+    job = Job("work", str, **{kind: True})
+    texts = [f"k{key:02}/{n}" for n in range(2) for key in range(20)]
+    await publish(site, *texts, job=job)
+    read = KeyStatements.page
+    pages = []
+
+    async def page(self, session, after, *also):
+        pages.append(after)
+        if fails and len(pages) == 2:
+            raise StatementFailed("not now")
+        return await read(self, session, after, *also)
+
+    monkeypatch.setattr(KeyStatements, "page", page)
+    app = App(SqlBroker(site.url, poll_interval=NEVER))
+    may_end = trio.Event()
+    calls = []
+
+    @app.handle(job, concurrency=8)
+    async def handle(delivery):
+        calls.append((delivery.message, delivery.attempt))
+        await may_end.wait()
+
+    async with app.open():
+        await until(lambda: len(calls) == 8 and pages == [None, "k07"])
+        may_end.set()
+        await until(lambda: not site.bodies())
+
+    assert sorted(calls[:16]) == [(text, 1) for text in texts[:16]]
+    assert sorted(calls) == [(text, 1) for text in sorted(texts)]
+
+
 @everywhere
 async def test_an_existing_job_is_made_fair_with_the_indexes_that_start_up_names(site, caplog):
     plain = Job("work", str)
@@ -238,7 +275,7 @@ async def test_an_existing_job_is_made_fair_with_the_indexes_that_start_up_names
 
     async with app.open():
         await until(lambda: len(seen) == 3)
-    (warning,) = [each.message for each in caplog.records if each.levelno >= logging.WARNING]
+    (warning,) = [each.message for each in caplog.records if "index" in each.message]
     assert warning.count("CREATE INDEX") == 2
     for statement in warning.partition("run: ")[2].split(";")[:-1]:
         await site.backend.alter(statement)
@@ -247,7 +284,7 @@ async def test_an_existing_job_is_made_fair_with_the_indexes_that_start_up_names
         pass
 
     assert seen == ["a/0", "b/0", "a/1"]
-    assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
+    assert not [each.message for each in caplog.records if "index" in each.message]
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """`Limit(per_key=True)` on every database."""
 
 import random
+import time
 from collections import Counter, defaultdict
 from contextlib import AsyncExitStack
 
@@ -9,18 +10,26 @@ import trio
 
 from actors import App, Job, Limit
 from links.errors import LinkRefused
+from links.runtime import with_key_limit
 from links.sql import SqlBroker
+from links.sql.connections.submissions import Call, Submission
+from links.sql.consuming.claims import ClaimRequest
+from links.sql.leases.fair_claims import FairClaim
+from links.sql.leases.fair_turns import FairTurns
 from links.sql.leases.key_turns import KeyTurns
+from links.sql.leases.link import LeaseLink
 from links.sql.model.key_statements import KeyStatements
 from links.sql.model.timing import TIMING
 from settlement import Ack, DeadLetter, Drop, OutgoingMessage, Retry, RetryAfter
-from tests.support.keyed_jobs import NEVER, ODD_KEYS, WORK, publish
+from settlement.key_limits import KeyUse, allowance, pace_of
+from tests.support.keyed_jobs import NEVER, ODD_KEYS, WORK, MissedTurns, publish
 from tests.support.own_tables import everywhere, on_servers
-from tests.support.sql_variants import record_calls
+from tests.support.sql_variants import backends, linked, record_calls
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
+ONE = Limit("tenant", concurrency=1, per_key=True)
 TWO = Limit("tenant", concurrency=2, per_key=True)
 HOURLY = Limit("tenant", rate=1 / NEVER, per_key=True)
 BOTH = Limit("tenant", concurrency=2, rate=1 / NEVER, per_key=True)
@@ -30,6 +39,19 @@ BOTH = Limit("tenant", concurrency=2, rate=1 / NEVER, per_key=True)
 def small_pages(monkeypatch):
     """A few keys then need several queries."""
     monkeypatch.setattr(KeyStatements, "PAGE", 8)
+
+
+@pytest.fixture(autouse=True)
+def no_missed_turns(monkeypatch):
+    """Otherwise a stall of the machine would have messages released, and change what starts."""
+    monkeypatch.setattr("settlement.key_limits._GRACE_WITHOUT_RATE", NEVER)
+
+
+@pytest.fixture
+def only_one_lap(monkeypatch):
+    """After a lap has met a page of keys that wait, no other begins."""
+    monkeypatch.setattr("links.sql.leases.key_laps._PAUSE_FACTOR", 1e9)
+    monkeypatch.setattr(TIMING, "between_laps", NEVER)
 
 
 class Worker:
@@ -50,8 +72,9 @@ class Worker:
                 await trio.sleep_forever()
             return outcome(delivery)
 
-    async def all_that_starts(self):
-        """Return what has started once the worker has also had two further turns, each for a new key."""
+    async def all_that_starts(self, at_least=0):
+        """Return what has started after `at_least` messages and two further turns, each for a new key."""
+        await until(lambda: len(self.started) >= at_least)
         for _ in range(2):
             self._markers += 1
             await self.app.publish(WORK, "marker", key=f"~{trio.current_time()}")
@@ -61,6 +84,17 @@ class Worker:
 
 def next_times(site):
     return dict(site.run("SELECT partition_key, next_at FROM job_limits_keys"))
+
+
+async def add_keys_that_wait(site, count):
+    await publish(site, *(f"k{key}/{n}" for key in range(count) for n in range(2)))
+    await site.broker().create(site.broker().limits())
+    for key in range(count):
+        site.run("INSERT INTO job_limits_keys VALUES ('work', ?, 1e11)", f"k{key}")
+
+
+def limited_link(site, limit):
+    return linked(with_key_limit(site.broker().queue(WORK), "work", limit, "job_limits"))
 
 
 def set_leases(site, seconds, *ids):
@@ -119,7 +153,7 @@ async def test_each_key_gets_what_its_limit_allows_and_other_rows_are_not_claime
     worker = Worker(site, limit, holds=True)
 
     async with worker.app.open(create=True) as runtime:
-        started = await worker.all_that_starts()
+        started = await worker.all_that_starts(each * len(ODD_KEYS))
         assert site.run("SELECT COUNT(*) FROM work WHERE attempt > 1 AND partition_key < '~'")[0][0] <= len(started)
         assert not runtime.health().degraded
 
@@ -137,13 +171,10 @@ async def test_a_freed_slot_is_used_without_a_poll(site):
 
 @everywhere
 @pytest.mark.parametrize("others", [0, 30], ids=["alone", "among keys that wait"])
-async def test_a_rate_spaces_the_starts_and_needs_no_poll(site, monkeypatch, others):
-    monkeypatch.setattr("links.sql.leases.key_laps._PAUSE_FACTOR", 1e9)
-    monkeypatch.setattr(TIMING, "between_laps", NEVER)
-    await publish(site, *(f"a/{n}" for n in range(5)), *(f"k{key}/{n}" for key in range(others) for n in range(2)))
-    await site.broker().create(site.broker().limits())
-    for key in range(others):
-        site.run("INSERT INTO job_limits_keys VALUES ('work', ?, 1e11)", f"k{key}")
+@pytest.mark.usefixtures("only_one_lap")
+async def test_a_rate_spaces_the_starts_and_needs_no_poll(site, others):
+    await publish(site, *(f"a/{n}" for n in range(5)))
+    await add_keys_that_wait(site, others)
     times = []
     limit = Limit("tenant", rate=20, per_key=True)
     worker = Worker(site, limit, poll_interval=NEVER, outcome=lambda _: times.append(trio.current_time()))
@@ -152,8 +183,85 @@ async def test_a_rate_spaces_the_starts_and_needs_no_poll(site, monkeypatch, oth
     async with worker.app.open():
         await until(lambda: len(times) == 5)
 
-    assert worker.started == [f"a/{n}" for n in range(5)]
+    # While a message that has missed its turn is being released, later ones can overtake it.
+    assert sorted(worker.started) == [f"a/{n}" for n in range(5)]
     assert times[-1] - before > 3 / 20
+
+
+@everywhere
+@pytest.mark.usefixtures("only_one_lap")
+async def test_a_message_that_misses_its_turn_keeps_its_place_and_needs_no_poll(site, monkeypatch):
+    texts = [f"a/{n}" for n in range(4)]
+    await publish(site, *texts)
+    await add_keys_that_wait(site, 10)
+    missed = MissedTurns(monkeypatch, LeaseLink)
+    worker = Worker(site, ONE, poll_interval=NEVER, outcome=missed.handle)
+
+    async with worker.app.open():
+        await until(lambda: len(worker.started) == len(texts))
+
+    assert missed.released == texts
+    assert missed.started == [(text, 1) for text in texts]
+
+
+@everywhere
+@pytest.mark.parametrize(("concurrency", "rate"), [(3, None), (None, 0.01), (2, 0.01)])
+async def test_a_claim_takes_what_the_pure_functions_allow_and_moves_next_times_as_they_do(
+    site, monkeypatch, concurrency, rate
+):
+    # Several messages then start at one next time, and each term of a next time is much longer than a claim.
+    monkeypatch.setattr("settlement.key_limits._SHORTEST_TURN", 300)
+    monkeypatch.setattr("settlement.key_limits._MOST_CATCH_UP", 50)
+    limit = Limit("tenant", concurrency=concurrency, rate=rate, per_key=True)
+    pace = pace_of(limit)
+    chance = random.Random(1)  # noqa: S311 -- not cryptography
+    wanted = {f"k{number}": int(min(chance.randint(1, 4), pace.burst)) for number in range(60)}
+    rows = [(key, kind) for key in wanted for kind in ("free", "expired", "live") for _ in range(chance.randint(0, 3))]
+    chance.shuffle(rows)
+    by_id = dict(enumerate(rows, 1))
+    await publish(site, *(f"{key}/{kind}" for key, kind in rows))
+    await site.broker().create(site.broker().limits())
+    for kind, seconds in (("expired", -5), ("live", NEVER)):
+        set_leases(site, seconds, *(row_id for row_id, row in by_id.items() if row[1] == kind))
+    stored = {key: time.time() + chance.choice([-1000, -20, NEVER]) for key in chance.sample([*wanted], 36)}
+    values = ", ".join(f"('work', '{key}', {next_at})" for key, next_at in stored.items())
+    site.run(f"INSERT INTO job_limits_keys VALUES {values}")  # noqa: S608
+
+    async with limited_link(site, limit) as link:
+        claim = Call(lambda session: link.context.store.claim_keys(session, wanted, ClaimRequest(len(rows))))
+        before = time.time()
+        await link.context.connections.queues.execute(Submission(claim))
+        after = time.time()
+
+    had = Counter(rows)
+    taken = Counter(by_id[row.id] for row in claim.result.rows)
+    moved = next_times(site)
+    for key, count in wanted.items():
+        previous = stored.get(key, 0.0)
+        use = KeyUse(had[key, "expired"] + had[key, "live"], had[key, "live"], max(previous - after, 0))
+        allowed = allowance(limit, use, count)
+        started = min(allowed.expired + min(allowed.fresh, had[key, "free"]), count)
+        assert (taken[key, "expired"] + taken[key, "free"], taken[key, "live"]) == (started, 0), key
+        if concurrency:  # Otherwise an expired lease keeps no slot, and it does not matter which rows go first.
+            assert taken[key, "expired"] == allowed.expired, key
+        if started and rate:
+            earliest, latest = (pace.next_time(previous, now, started) for now in (before - 1, after + 1))
+            assert earliest - 0.01 <= moved[key] <= latest + 0.01, key
+        else:
+            assert moved.get(key, 0.0) == pytest.approx(previous, abs=0.01), key
+
+
+@backends("sqlite lease", long=())
+async def test_a_next_time_causes_no_further_poll_once_a_merged_poll_has_found_the_queue_empty(site):
+    await add_keys_that_wait(site, 0)
+    turns = FairTurns()
+    turns.expect("a", time.monotonic())
+
+    async with limited_link(site, HOURLY) as link:
+        claim = FairClaim(link.context.store, ClaimRequest(1), turns)
+        assert claim.result.again_in is not None
+        claim.found_empty()
+        assert claim.result.again_in is None
 
 
 @everywhere
@@ -166,7 +274,7 @@ async def test_a_next_time_outlives_the_keys_rows_and_its_worker(site):
     second = Worker(site, HOURLY)
 
     async with second.app.open():
-        assert await second.all_that_starts() == ["b/0"]
+        assert await second.all_that_starts(1) == ["b/0"]
 
 
 @everywhere
@@ -178,7 +286,7 @@ async def test_a_dead_workers_slots_stay_taken_until_its_leases_expire_and_then_
     async with worker.app.open(create=True):
         assert await worker.all_that_starts() == []
         set_leases(site, -5, 3, 4, 5)
-        started = await worker.all_that_starts()
+        started = await worker.all_that_starts(2)
 
     assert len(started) == 2
     assert {*started} < {"a/2", "a/3", "a/4"}
@@ -194,7 +302,7 @@ async def test_an_expired_lease_that_cannot_be_taken_over_keeps_its_slot_and_no_
     with site.backend.other_transaction() as execute:
         execute("SELECT 1 FROM work WHERE id = 1 FOR UPDATE")
         async with worker.app.open():
-            assert await worker.all_that_starts() == ["a/1"]
+            assert await worker.all_that_starts(1) == ["a/1"]
 
 
 @everywhere
@@ -246,9 +354,8 @@ async def test_next_times_that_have_long_passed_are_deleted(site, monkeypatch):
 
 
 @everywhere
+@pytest.mark.usefixtures("only_one_lap")
 async def test_many_keys_at_their_limit_are_searched_once_and_let_a_new_key_in(site, monkeypatch):
-    monkeypatch.setattr("links.sql.leases.key_laps._PAUSE_FACTOR", 1e9)
-    monkeypatch.setattr(TIMING, "between_laps", NEVER)
     await publish(site, *(f"k{key:02}/{n}" for key in range(40) for n in range(3)))
     set_leases(site, NEVER, *(row for row in range(1, 121) if row % 3))
     pages = record_calls(monkeypatch, KeyTurns, "page_read")

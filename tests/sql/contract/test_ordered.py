@@ -75,7 +75,7 @@ async def next_after_marker(site, link):
     """Return what a link receives up to a new row that has a key of its own, and settle that."""
     await publish(site, "~marker/0")
     found = []
-    with trio.fail_after(30):
+    with trio.fail_after(PATIENCE):
         while "~marker/0" not in texts(found):
             found += await link.receive(100)
     await settle(link, [each for each in found if each.delivery.key == "~marker"])
@@ -146,7 +146,7 @@ async def test_keys_take_turns_and_need_no_poll(site, others, depth):
 
     queue = site.broker().queue(WORK, poll_interval=NEVER)
     async with open_runtime(Subscription(queue, handle, policy=POLICY)) as runtime:
-        await runtime.wait_for("work", acked=40 + depth * others, within=30)
+        await runtime.wait_for("work", acked=40 + depth * others, within=PATIENCE)
     assert seen == keys * depth + ["busy"] * (40 - depth)
 
 
@@ -294,7 +294,7 @@ async def test_a_new_row_does_not_wait_for_the_rest_of_a_long_search(site, monke
     pages = record_calls(monkeypatch, KeyTurns, "page_read")
     async with consumer(site) as link:
         assert texts(await receive(link)) == ["z/0"]
-        assert len(pages) == 1
+        assert len(pages) <= 2  # The second may have been read ahead.
 
 
 @everywhere
@@ -307,7 +307,7 @@ async def test_new_keys_do_not_starve_older_rows(site):
         await broker.publisher(WORK).send(keyed(f"k{80 + len(seen):04}/0"))
 
     async with open_runtime(Subscription(broker.queue(WORK), handle, policy=POLICY)) as runtime:
-        await runtime.wait_for("work", acked=150, within=60)
+        await runtime.wait_for("work", acked=150, within=PATIENCE)
     assert {"k0000/1", "/0", "z/0"} <= {*seen[:150]}
 
 
@@ -337,7 +337,7 @@ async def test_a_busy_key_needs_no_search_and_lets_a_new_key_in(site, monkeypatc
 
     queue = broker.queue(WORK, poll_interval=NEVER)
     async with open_runtime(Subscription(queue, handle, concurrency=concurrency, policy=POLICY)) as runtime:
-        await runtime.wait_for("work", acked=41, within=30)
+        await runtime.wait_for("work", acked=41, within=PATIENCE)
     assert seen.index("b/0") <= 37
     assert [each for each in seen if each != "b/0"] == [f"a/{n}" for n in range(40)]
     assert concurrency == 1 or len(pages) < 10
@@ -376,7 +376,7 @@ async def test_a_row_that_cannot_be_leased_holds_up_its_key_and_is_reported(site
     queue = site.broker().queue(table, poll_interval=0.02)
     async with open_runtime(Subscription(queue, handle, concurrency=4, policy=POLICY)) as runtime:
         await runtime.wait_for("work", acked=2, within=PATIENCE)
-        assert "row 1 skipped" in str(runtime.health())
+        await until(lambda: "row 1 skipped" in str(runtime.health()))
         site.run("DELETE FROM refusing")
         await runtime.wait_for("work", acked=4, within=PATIENCE)
     assert seen == [b"b/0", b"b/1", b"bad", b"a/1"]
@@ -399,7 +399,7 @@ async def test_a_row_whose_trigger_waits_for_a_lock_holds_up_only_its_key(site, 
         execute("SELECT 1 FROM gates FOR UPDATE")
         async with open_runtime(Subscription(queue, handle, concurrency=4, policy=POLICY)) as runtime:
             await runtime.wait_for("work", acked=2, within=PATIENCE)
-            assert "row 1 skipped" in str(runtime.health())
+            await until(lambda: "row 1 skipped" in str(runtime.health()))
             execute("COMMIT")
             await runtime.wait_for("work", acked=4, within=PATIENCE)
     assert seen == [(b"b/0", 1), (b"b/1", 1), (b"bad", 1), (b"a/1", 1)]
