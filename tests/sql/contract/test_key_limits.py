@@ -24,7 +24,7 @@ from settlement import Ack, DeadLetter, Drop, OutgoingMessage, Retry, RetryAfter
 from settlement.key_limits import KeyUse, allowance, pace_of
 from tests.support.keyed_jobs import NEVER, ODD_KEYS, WORK, MissedTurns, publish
 from tests.support.own_tables import everywhere, on_servers
-from tests.support.sql_variants import backends, linked, record_calls
+from tests.support.sql_variants import backends, linked, receive, record_calls
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -202,6 +202,27 @@ async def test_a_message_that_misses_its_turn_keeps_its_place_and_needs_no_poll(
 
     assert missed.released == texts
     assert missed.started == [(text, 1) for text in texts]
+
+
+@everywhere
+@pytest.mark.usefixtures("only_one_lap")
+async def test_a_row_that_is_released_during_a_claim_does_not_wait_for_the_next_lap(site, monkeypatch):
+    await publish(site, "a/0")
+    await add_keys_that_wait(site, 10)
+    claiming = trio.Event()
+
+    async def release_during_the_next_claim():
+        await claiming.wait()
+        await link.give_back(first)
+
+    async with limited_link(site, ONE) as link, trio.open_nursery() as nursery:
+        first = await link.receive(2)
+        monkeypatch.setattr(link.context.schedule, "polling", claiming.set)
+        nursery.start_soon(release_during_the_next_claim)
+        link.context.schedule.wake()
+        (again,) = await receive(link)
+
+    assert (again.delivery.key, again.delivery.attempt) == ("a", 1)
 
 
 @everywhere
