@@ -392,7 +392,7 @@ class LeaseLink(SqlLink[R]):
             worthwhile = self._backlog
         elif not (store.claims_keys_ahead or isinstance(turns, FairTurns)):  # A fair key's next turn spares a search.
             worthwhile = False
-        elif turns.in_line:
+        elif turns.in_line or self._submissions.of(PageAhead):  # The page is read before the settlement runs.
             worthwhile = True
         else:
             successors = True
