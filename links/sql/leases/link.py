@@ -442,8 +442,10 @@ class LeaseLink(SqlLink[R]):
     def stop(self) -> None:
         """Claim no more, and release the rows that were claimed ahead."""
         self._stopped = self._releases.announces = True
-        for submission in (*self._submissions.of(Claim), *self._submissions.of(PageAhead)):
+        for submission in self._submissions.of(Claim):
             self._submissions.executor.withdraw(submission)
+        for page in self._submissions.of(PageAhead):
+            self._submissions.executor.withdraw(page)
         self._releases.release([*self._ahead])
         self._ahead.clear()
 
