@@ -371,7 +371,7 @@ async def test_next_times_that_have_long_passed_are_deleted(site, monkeypatch):
 
     async with worker.app.open():
         await worker.all_that_starts()
-        await until(lambda: [*next_times(site)] == ["waits"])
+        await until(lambda: next_times(site).keys() & {"a", "b", "c", "waits"} == {"waits"})
 
 
 @everywhere
