@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
-import attrs
 import trio
 
-from links.abc import Received, Source
-from links.memory.admin import MemoryAdmin
+from links.abc import Source
 from links.memory.store import MemoryMessage, StoringBroker
 from links.set_store import Deletion, SetProgress, SetStore
-from settlement.delivery import Delivery, OutgoingMessage
+from settlement.delivery import Delivery
 
 # ruff: noqa: D102 -- `SetStore` describes them
 
@@ -70,11 +68,3 @@ class MemorySets(SetStore):
             store = self._broker.store(queue)
             store.remove(chosen)
             store.wake()
-
-
-class AdminWithSets(MemoryAdmin):
-    """The `QueueAdmin` of an in-memory queue, whose replays return dead letters to their sets."""
-
-    def replayed(self, received: Received[Any], added: Mapping[str, bytes]) -> OutgoingMessage:
-        """Convert a dead letter to a new message, whose `original` tells the queue about its sets."""
-        return attrs.evolve(super().replayed(received, added), original=received.delivery)
