@@ -10,10 +10,9 @@ number of workers beside it:
 
 import os
 import textwrap
-from typing import NamedTuple
+from dataclasses import dataclass
 
 import httpx  # noqa: ASYNC127 -- the client that the tests lock
-from pydantic import BaseModel
 
 from actors import App, Job, Limit
 from links.sql import SqlBroker, insert, insert_many, transaction
@@ -34,7 +33,8 @@ TABLES = (
 )
 
 
-class Chunk(BaseModel):
+@dataclass
+class Chunk:
     """A part of a document that is short enough for the search API."""
 
     document_id: int
@@ -42,7 +42,8 @@ class Chunk(BaseModel):
     text: str
 
 
-class Status(NamedTuple):
+@dataclass
+class Status:
     """How far a document has come. Its `state` is queued, indexing, finished or cancelled."""
 
     state: str
@@ -83,7 +84,7 @@ async def split(delivery: Delivery[int]) -> None:
     async with transaction(delivery) as connection:
         [(customer, text)] = await connection.fetch("SELECT customer, text FROM documents WHERE id = ?", [document_id])
         parts = textwrap.wrap(text, CHUNK_LENGTH)
-        chunks = [Chunk(document_id=document_id, number=number, text=part) for number, part in enumerate(parts)]
+        chunks = [Chunk(document_id, number, part) for number, part in enumerate(parts)]
         await insert_many(connection, INDEX_CHUNK, chunks, key=customer, member_of=delivery.member_of)
         await insert(connection, FINISH, document_id, after=delivery.member_of)
         await connection.execute(
