@@ -173,7 +173,7 @@ async def test_a_replayed_closing_job_returns_to_both_its_sets(app, server):
 
         await app.publish(PART, "", member_of="album")
         await app.dead_letters(INNER).replay()
-        await is_waiting(app, INNER)
+        await until_parked(app, INNER)
         assert len(calls) == 1
         assert await app.job_set("library").progress() == SetProgress(waiting=1, failed=0)
 
@@ -183,7 +183,7 @@ async def test_a_replayed_closing_job_returns_to_both_its_sets(app, server):
     assert calls == [("album", "library")] * 2
 
 
-async def is_waiting(app, job):
+async def until_parked(app, job):
     """Wait until a job has a message that is neither ready nor running."""
     await until(lambda: app.jobs(job).list(Filter(where=lambda each: each.state not in ("ready", "running"))))
 
