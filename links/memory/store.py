@@ -319,8 +319,7 @@ class MemoryStore:
         """Make a closing job ready, if it is parked."""
         if message.is_parked:
             message.is_parked = False
-            self.delayed.remove((math.inf, message.number, message))
-            heapify(self.delayed)
+            _remove_from_heap(self.delayed, self.delayed.index((math.inf, message.number, message)))
             self.requeue(message, counted=False)
             self.wake()
 
@@ -552,6 +551,15 @@ class MemoryStore:
     # Released names; see docs/compatibility.md.
     tick = process_due
     weather = AttributeAlias("faults")
+
+
+def _remove_from_heap(heap: list[Any], index: int) -> None:
+    """Remove an entry in logarithmic time, by moving its ancestors down one level and popping the vacant root."""
+    while index:
+        parent = (index - 1) // 2
+        heap[index] = heap[parent]
+        index = parent
+    heappop(heap)
 
 
 def _validated_headers(outgoing: OutgoingMessage) -> Mapping[str, bytes]:

@@ -1,10 +1,12 @@
 """What is particular to job sets in memory. `tests/promises/test_job_sets.py` has what they do on every transport."""
 
+from random import Random
+
 import pytest
 import trio
 
 from actors import App, Job
-from actors.admin import SetProgress
+from actors.admin import Filter, SetProgress
 from links.errors import PublishNotAccepted
 from links.memory import MemoryBroker
 from settlement import DeadLetter, OutgoingMessage, RetryAfter
@@ -70,3 +72,28 @@ async def test_a_publisher_checks_the_name_of_a_set():
             await publisher.publish_many([OutgoingMessage(b"1", member_of="album"), OutgoingMessage(b"2", member_of=7)])
 
     assert broker.ready("part") == []
+
+
+async def test_waking_parked_jobs_in_any_order_leaves_the_delays_of_their_queue_in_order(autojump_clock):
+    closing = Job("finish", int, closing=True)
+    app = App(MemoryBroker())
+    app.add(PART)
+    retried = []
+
+    @app.handle(closing)
+    async def close(delivery):
+        if delivery.attempt == 1:
+            return RetryAfter(1000 - 10 * delivery.message)
+        retried.append(delivery.message)
+        return None
+
+    async with app.open() as runtime:
+        for number in range(30):
+            await app.publish(PART, number, member_of=str(number), key=str(number))
+            await app.publish(closing, number, after=str(number))
+        for count, number in enumerate(Random(0).sample(range(30), 30), 1):  # noqa: S311 -- not a secret
+            await app.jobs(PART).delete(Filter(key=str(number)))
+            await runtime.wait_for(closing.name, delayed=count)
+        await runtime.wait_for(closing.name, acked=30, within=2000)
+
+    assert retried == [*reversed(range(30))]

@@ -48,8 +48,9 @@ SEEDS_WITH_OUTAGES = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WIT
 FULL_WITH_LIMITS = (18, 26, 32, 56, 59, 129, 133, 137, 152, 156, 175, 184)
 """These few make every choice that concerns limits."""
 SEEDS_WITH_LIMITS = chosen("SETTLEMENT_SEED", sized(fast=FULL_WITH_LIMITS[:3], full=FULL_WITH_LIMITS, long=range(1000)))
-FULL_WITH_SETS = 15
-SEEDS_WITH_SETS = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_SETS, long=2000)))
+FULL_WITH_SETS = (106, 120, 135, 13, 19, 33, 49, 103, 108, 127, 146, 154, 162)
+"""These are quick, and make every choice that concerns job sets. Most of them park a closing job again."""
+SEEDS_WITH_SETS = chosen("SETTLEMENT_SEED", sized(fast=FULL_WITH_SETS[:3], full=FULL_WITH_SETS, long=range(1000)))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -448,7 +449,8 @@ def test_a_full_run_makes_every_choice_of_every_action() -> None:
     for name, given in (step for seed in FULL_WITH_LIMITS for step in with_limits(seed).steps):
         # Their other times are shortened.
         steps.append((name, {key: value for key, value in given.items() if {name, key} & ONLY_WITH_LIMITS}))
-    steps += [step for seed in range(FULL_WITH_SETS) for step in with_sets(seed).steps if step[0] in ONLY_WITH_SETS]
+    # Histories with limits are left out, because their times are shortened.
+    steps += [step for seed in FULL_WITH_SETS if seed % 10 != 9 for step in with_sets(seed).steps]
     for name, action in ACTIONS.items():
         for key in action.choices.keys() - {"then", "ticks"}:
             values = action.choices[key]
