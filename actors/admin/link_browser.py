@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final
+from typing import Any, Final, Protocol, runtime_checkable
 
 import trio
 
@@ -42,14 +42,26 @@ _IN_TRANSIT: Final = 0.05
 """Seconds to wait for a message that the link may have fetched ahead, but that the broker had not counted."""
 
 
+@runtime_checkable
+class _FindsMembers(Protocol):
+    """A `QueueAdmin` that can browse the members of a job set without reading its other messages."""
+
+    async def browser_of_members(self, name: str) -> Browser: ...
+
+
 @asynccontextmanager
-async def browsing(admin: QueueAdmin, max_held: int, idle: float) -> AsyncGenerator[Browser, None]:
-    """Yield the transport's own browser, or one over a link.
+async def browsing(
+    admin: QueueAdmin, max_held: int, idle: float, member_of: str | None
+) -> AsyncGenerator[Browser, None]:
+    """Yield the transport's own browser, or one over a link. It may leave out all but the set `member_of`.
 
     Cancellation:
         Releases what is held. Reading on to keep the order, releasing and detaching are each shielded for up to
         `CLOSE_TIMEOUT`.
     """
+    if member_of is not None and isinstance(admin, _FindsMembers):
+        yield await admin.browser_of_members(member_of)
+        return
     if (own := await admin.browser()) is not None:
         yield own
         return

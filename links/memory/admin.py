@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
+from typing import Any
 
+import attrs
 import trio
 
-from links.abc import Depth, QueueAdmin, Source
+from links.abc import Depth, QueueAdmin, Received, Source
 from links.key_use import HasKeyLimits, KeysUse
 from links.memory.jobs import MemoryJobs
 from links.memory.key_lines import Key
 from links.memory.store import MemoryStore
 from links.waiting import HasWaitingJobs, JobBrowser, JobChange, JobQuery
+from settlement.delivery import OutgoingMessage
 from settlement.limits import Limit
 
 
@@ -65,6 +69,10 @@ class MemoryAdmin(QueueAdmin, HasWaitingJobs, HasKeyLimits):
         if len(self._store.links) > 1:
             return f"{self.name!r} has another consumer, which may hold messages; stop it and run this again"
         return None
+
+    def replayed(self, received: Received[Any], added: Mapping[str, bytes]) -> OutgoingMessage:
+        """Convert a dead letter to a new message, whose `original` tells the queue about its job sets."""
+        return attrs.evolve(super().replayed(received, added), original=received.delivery)
 
     def clears(self, header: str) -> bool:
         """Return whether a replay removes a header. That includes this broker's retry-count header."""

@@ -12,8 +12,9 @@ import trio
 from links.abc import ConnectionState, JobQueue, Publisher, QueueAdmin, SettlementMode, Source
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.limit_store import LimitStore, LocalLimitStore
+from links.memory.admin import MemoryAdmin
 from links.memory.publisher import MemoryPublisher
-from links.memory.sets import AdminWithSets, MemorySets
+from links.memory.sets import MemorySets
 from links.memory.source import MemoryQueue
 from links.memory.store import HoldingLink, StoringBroker
 from links.memory.tested import TestedStores
@@ -336,7 +337,7 @@ class MemoryBroker(StoringBroker):
 
     def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
         """For the runtime: return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
-        return AdminWithSets(self.queue(queue.name), self.store(queue.name))
+        return MemoryAdmin(self.queue(queue.name), self.store(queue.name))
 
     def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
         """For the runtime: give a job the queue of its name; see `links.abc.Broker.job_queue`."""

@@ -159,6 +159,18 @@ async def run_one_job(**options):
         await runtime.wait_for("orders", acked=1)
 
 
+async def test_a_line_names_the_set_of_a_member(autojump_clock, caplog):
+    job = Job("parts", str, member=True)
+    app = App(MemoryBroker())
+    app.handle(job)(take_two_seconds)
+    async with app.open(log_jobs=True) as runtime:
+        await app.publish(job, "lamp", member_of="two\nlines")
+        await runtime.wait_for("parts", acked=1)
+    [(name, message)] = lines(caplog, "member_of", "message")
+    assert name == "two\nlines"
+    assert message.endswith(r"after 2.000 s, member of 'two\nlines'")
+
+
 async def test_the_log_is_off_by_default(autojump_clock, caplog):
     caplog.set_level(logging.DEBUG)
     await run_one_job()
@@ -245,6 +257,7 @@ def test_run_writes_the_fields_as_json_at_any_log_level(name, tmp_path):
         "attempt": 1,
         "key": "customer 42",
         "unique_key": None,
+        "member_of": None,
         "outcome": "acked",
         "error_type": None,
     }

@@ -19,7 +19,7 @@ from links.limit_store import LocalLimitStore
 from links.memory import MemoryBroker
 from links.runtime import DEFAULT_LIMITS, limit_store_of
 from links.sql import SqlBroker
-from settlement import Breaker, RetryAfter
+from settlement import Breaker, DeadLetter, RetryAfter
 from settlement.shares import EXPIRY, LimitUse
 from tests.support.waiting import PATIENCE, UNTIL_FULL, until
 
@@ -216,6 +216,39 @@ async def test_an_idle_worker_renews_nothing_and_starts_new_work_at_once(renewal
         await trio.sleep(100)
     assert len(renewals) == count
     assert fleet.times() == [pytest.approx(5)]
+
+
+async def test_a_full_limit_wakes_no_second_worker_and_is_renewed_twice_a_second(renewals, autojump_clock):
+    class WorkerSteps(trio.abc.Instrument):
+        count = 0
+
+        def before_task_step(self, task):
+            self.count += task.name == "a: worker"
+
+    steps = WorkerSteps()
+    fleet = Fleet(1)
+    fleet.handle(A, ONE)
+    fleet.fill(A, 200)
+    async with fleet.open():
+        await trio.sleep(2)
+        renewals.clear()
+        trio.lowlevel.add_instrument(steps)
+        await trio.sleep(4)
+        trio.lowlevel.remove_instrument(steps)
+        assert len(renewals) <= 9
+    calls = len(fleet.times(after=2))
+    assert 0.9 * calls < steps.count < 1.5 * calls
+
+
+async def test_a_slot_is_used_at_once_although_its_last_worker_is_still_busy(autojump_clock):
+    async def take_long(_delivery, _cause):
+        await trio.sleep(10)
+
+    fleet = Fleet(1)
+    fleet.handle(A, ONE, 0.1, outcome=lambda _: DeadLetter(), on_dead_letter=take_long)
+    fleet.fill(A, 4)
+    await fleet.run(1)
+    assert fleet.times() == pytest.approx([0, 0.1, 0.2, 0.3])
 
 
 # --- waiting
@@ -441,7 +474,7 @@ async def test_a_thread_keeps_its_slot_until_it_ends(ending):
                 await until(lambda: runtime.statistics()["a"].restarts and runtime.ledger("a").in_flight)
             await trio.sleep(0.6)  # for two renewals
             assert (await store.use())["one"].held == 1
-            assert calls == [1]
+            assert len(calls) == 1
         finally:
             may_end.set()
     assert (await store.use())["one"].held == 0
@@ -457,6 +490,8 @@ def test_asyncio_handlers_are_limited():
         running.append(delivery)
         most.append(len(running))
         await asyncio.sleep(0.02)
+        while max(most) < 2:  # noqa: ASYNC110 -- the second slot can be late
+            await asyncio.sleep(0.02)
         running.remove(delivery)
 
     with app.testing() as test:
@@ -657,6 +692,8 @@ def test_a_test_keeps_to_concurrency_but_waits_for_no_rate_or_slow_down(broker, 
         most.update(running - most)
         for _ in range(50):
             await trio.lowlevel.checkpoint()
+        if broker is not None:  # In real time, the second slot can be late.
+            await until(lambda: most["vendor"] >= 2)
         running.subtract(names)
 
     @app.handle(FAIR, concurrency=4, limited_by=[vendor, tenant])

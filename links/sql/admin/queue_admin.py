@@ -145,7 +145,13 @@ class TableAdmin(Rows, HasWaitingJobs, HasKeyLimits):
         return dead
 
     async def browser(self) -> Browser:
-        browser = TableBrowser(self)
+        return await self._started(TableBrowser(self))
+
+    async def browser_of_members(self, name: str) -> Browser:
+        """Like `browser`, for only the members of the job set `name`."""
+        return await self._started(TableBrowser(self, name))
+
+    async def _started(self, browser: TableBrowser) -> Browser:
         await self.call(browser.start, f"cannot read {self.name!r}")
         return browser
 
