@@ -23,7 +23,7 @@ from settlement.key_limits import KeyUse
 from settlement.memory import Accept, PutBack
 from settlement.plans import Plan
 from tests.faults.schedule import chosen, sized
-from tests.simulation.actions import ACTIONS, ONLY_WITH_LIMITS, ONLY_WITH_SETS
+from tests.simulation.actions import ACTIONS, ONLY_WITH_LIMITS
 from tests.simulation.checks import CHECKS, is_acknowledged
 from tests.simulation.history import History, Step, draw, explain, play, shrink
 from tests.simulation.known_faults import RELEASE, RELEASED, UNRELEASED
