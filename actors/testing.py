@@ -26,6 +26,8 @@ def make_delivery(
     source: str = "test",
     id: str = "1",  # noqa: A002 -- the delivery's own name for it
     key: str | None = None,
+    member_of: str | None = None,
+    after: str | None = None,
 ) -> Delivery[T]:
     """Build a delivery for a test.
 
@@ -37,6 +39,8 @@ def make_delivery(
         source: The name of the queue.
         id: The delivery id.
         key: The ordering or partition key.
+        member_of: The job set that the message is a member of.
+        after: The job set that the message closes.
 
     Returns:
         A delivery that belongs to no broker.
@@ -50,6 +54,8 @@ def make_delivery(
         source=source,
         id=id,
         key=key,
+        member_of=member_of,
+        after=after,
     )
 
 

@@ -185,7 +185,8 @@ def _claim_of(argument: object) -> tuple[Delivery[Any], ClaimHandle, Sequence[Cl
     if (handle := transaction_handle(first)) is None:
         raise ValueError(
             f"delivery {first.id} of {first.source!r} has no transaction: it did not come from a SQL queue "
-            "table; wrap the handler with Inbox.tracked(…), or use broker.transaction()"
+            "table; wrap the handler with Inbox.tracked(…), or use broker.transaction(). In a test, pass a SqlBroker "
+            "to app.testing(broker=…)"
         )
     is_single = given is not argument
     if is_single or isinstance(handle.owner, InboxTransaction):

@@ -30,5 +30,7 @@ async def test_make_delivery_uses_its_arguments_and_defaults_to_a_first_attempt(
 
     delivery = make_delivery(7, attempt=3, key="k", headers={"a": b"1"})
     assert await run_once(handler, delivery) == RetryAfter(8.0)
+    nested = make_delivery(7, member_of="outer", after="inner")
+    assert (nested.member_of, nested.after) == ("outer", "inner")
     first = make_delivery(7)
     assert (first.attempt, first.redelivery_count, first.body) == (1, 0, b"")

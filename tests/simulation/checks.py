@@ -890,8 +890,10 @@ def no_limit_has_too_many_starts(world: World, consumer: Consumer, batch: list[V
             started = 0
             for time, size in starts_under(world, name, scope):
                 started += size
-                rate = max(numbers_since(world, name, time - SPREADING)[1])
-                assert rate == math.inf or started < rate * (now() - time) + 1, (
+                rates = numbers_since(world, name, time - SPREADING)[1]
+                rate = max(rates)
+                late = 0.7 / min(rates) if min(rates) < rate else 0  # A worker with a lower rate may start later.
+                assert rate == math.inf or started < rate * (now() - time + late) + 1, (
                     f"{batch[0]} follows {started} starts in {now() - time:g} s under {name}, whose rate is {rate}"
                 )
 
