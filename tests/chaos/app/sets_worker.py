@@ -93,8 +93,9 @@ class Handlers:
         progress = await self._app.job_set(name).progress()
         tables = [f"SELECT 1 FROM {job.name} WHERE member_of = {self._placeholder}" for job in MEMBER_JOBS]
         async with transaction(delivery) as connection:
-            left = await connection.execute(" UNION ALL ".join(tables), [name] * len(tables))
-            self._journal.write("looked", name=name, left=len(left.rows), waiting=progress.waiting)
+            result = await connection.execute(" UNION ALL ".join(tables), [name] * len(tables))
+            left = await result.fetchall() if hasattr(result, "fetchall") else result.rows
+            self._journal.write("looked", name=name, left=len(left), waiting=progress.waiting)
             await self._write_effect(connection, name, progress.failed)
             self._reach("closing-in-transaction")
         if self._is_doomed("closing-committed"):
