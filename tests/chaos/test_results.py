@@ -88,3 +88,12 @@ def test_a_run_replaces_only_its_own_cells(tmp_path):
     results.merge_into(file, [row(messages=99), SKIPPED])
     recorded = [(each["configuration"], each["messages"]) for each in results.load(file)]
     assert recorded == [("lease", 99), ("row-lock", 10)]
+
+
+def test_the_trials_of_sets_have_a_table_of_their_own():
+    trial = {"fault": "sets", "configuration": "quiet", "figures": {"Statements": 1200}, "bounds": {"Statements": 100}}
+    rows = [RUN | trial | {"misses": [attrs.asdict(Miss("figure", "Too many."))]}]
+    text = page.render(TEXT, [row(), *rows])
+    assert "| `quiet` | Statements | 100 | 1,200 |\n|  | Result |  | **miss** |" in text
+    assert "| PostgreSQL 18 | 10 |" in text
+    assert "MISS sets, quiet: Too many." in page.summary(rows)

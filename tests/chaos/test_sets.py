@@ -1,0 +1,103 @@
+"""Each rule for job sets finds the defect that is planted for it, and none finds fault with a sound history."""
+
+from collections import Counter
+
+import attrs
+import pytest
+
+from tests.chaos.sets.checker import Effect, Figure, History, check, check_figures
+from tests.chaos.sets.meters import for_sets, statements_in
+from tests.chaos.sets.plan import DELETED, ENDLESS, FAILING, REPLAYED, UNDECODABLE, plan
+
+
+def call(time, name, member_of=None):
+    return {"time": time, "name": name, "set": member_of}
+
+
+def look(name, left=0, waiting=0):
+    return {"name": name, "left": left, "waiting": waiting}
+
+
+CALLS = [
+    call(1, "outer/0", "outer"),
+    call(1, "outer/chain", "outer"),
+    call(2, "outer/chain+1", "outer"),
+    call(2, "inner/0", "inner"),
+    call(3, "inner", "outer"),
+    call(4, "inner", "outer"),  # The first call's worker was killed.
+    call(1, "doomed/chain", "doomed"),
+]
+CLOSING = call(6, "outer")
+EFFECTS = [
+    Effect("outer/chain", 1.5),
+    Effect("outer/chain+1", 2.5),
+    Effect("inner/0", 2.5),
+    Effect("inner", 4.5, failed=0),
+    Effect("doomed/chain", 1.5),
+]
+CLOSED = Effect("outer", 6.5, failed=2)
+SOUND = History(
+    plans=[
+        plan("outer", FAILING, UNDECODABLE, DELETED, successors=1),
+        plan("inner", REPLAYED, outer="outer"),
+        plan("doomed", successors=ENDLESS),
+    ],
+    cancelled={"doomed": 2},
+    calls=[*CALLS, CLOSING],
+    looks=[look("inner"), look("outer")],
+    effects=[*EFFECTS, CLOSED],
+    unfinished=Counter(),
+    dead=Counter(outer=2),
+    problems=[],
+)
+DEFECTS = {
+    "a crash": ({"problems": ["a-1 exited with status 1"]}, "A worker crashed"),
+    "a job is left": ({"unfinished": Counter(outer=1)}, "left in its queue"),
+    "a cancelled job is left": ({"unfinished": Counter(doomed=1)}, "left in its queue"),
+    "a cancelled set closes": ({"calls": [*SOUND.calls, call(9, "doomed")]}, "cancelled set started"),
+    "a cancelled member commits": ({"effects": [*SOUND.effects, Effect("doomed/x", 3)]}, "had been cancelled"),
+    "a member is lost": ({"effects": SOUND.effects[1:]}, "members that committed"),
+    "a member commits twice": ({"effects": [*SOUND.effects, EFFECTS[0]]}, "members that committed"),
+    "a deleted member runs": ({"effects": [*SOUND.effects, Effect("outer/2", 1)]}, "members that committed"),
+    "a healthy dead letter": ({"dead": Counter(outer=2, inner=1)}, "number of dead letters"),
+    "a lost dead letter": ({"dead": Counter(outer=1)}, "number of dead letters"),
+    "a set is stuck": ({"calls": CALLS, "effects": EFFECTS}, "never started"),
+    "a member starts late": ({"calls": [*SOUND.calls, call(7, "outer/0", "outer")]}, "ran after"),
+    "an inner set is still closing": ({"calls": [*SOUND.calls, call(4.2, "outer")]}, "ran after"),
+    "a member is in a table": ({"looks": [look("outer", left=1), look("outer")]}, "found a member"),
+    "progress shows a member": ({"looks": [look("outer", waiting=1)]}, "were waiting"),
+    "closing never commits": ({"effects": EFFECTS}, "exactly once"),
+    "closing commits twice": ({"effects": [*SOUND.effects, CLOSED]}, "exactly once"),
+    "failed is wrong": ({"effects": [*EFFECTS, attrs.evolve(CLOSED, failed=1)]}, "wrong number of failed"),
+}
+
+
+def test_a_sound_history_passes():
+    assert check(SOUND) == []
+
+
+@pytest.mark.parametrize(("changes", "reason"), DEFECTS.values(), ids=DEFECTS)
+def test_a_planted_defect_is_found(changes, reason):
+    (miss,) = check(attrs.evolve(SOUND, **changes))
+    assert reason in miss.reason
+
+
+@pytest.mark.parametrize(("value", "misses"), [(1, 0), (99, 0), (100, 1), (0, 1), (None, 1)])
+def test_a_figure_must_be_measured_and_within_its_bounds(value, misses):
+    assert len(check_figures([Figure("Statements", value, under=100, at_least=1)])) == misses
+
+
+def test_the_statements_for_sets_include_their_settings_and_commits():
+    sweep = "SELECT 1 FROM job_set_tables"
+    entries = [
+        (1, f"SET LOCAL jit = off; {sweep}"),
+        (2, "BEGIN"),
+        (1, "SET LOCAL jit = off; SELECT 1 FROM part"),
+        (1, "COMMIT"),
+        (2, sweep),
+        (2, "COMMIT"),
+        (2, "SET lock_wait_timeout = 1"),
+        (2, "SELECT 1 FROM part"),
+        (2, sweep),
+    ]
+    assert statements_in(for_sets(entries)) == ["SET LOCAL jit = off", sweep, "BEGIN", sweep, "COMMIT", sweep]
