@@ -120,6 +120,7 @@ def faults(fleet, chance):
         return not fleet.unfinished()
 
     fleet.wait(PATIENCE, is_done)
+    fleet.wait(0)  # for the records of the last calls
     return [
         Figure("Sets that closed", len({each["name"] for each in fleet.records["closing"]}), at_least=SETS),
         Figure("Workers killed", len(fleet.records["dying"]), at_least=len(KILLS)),
