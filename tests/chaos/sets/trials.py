@@ -61,7 +61,8 @@ def _wave(number, chance):
 def _kill(fleet, point):
     deaths = len(fleet.records["dying"])
     (fleet.folder / f"kill-{point}").touch()
-    fleet.wait(PATIENCE, lambda: len(fleet.records["dying"]) > deaths)
+    has_died = fleet.wait(PATIENCE, lambda: len(fleet.records["dying"]) > deaths)
+    assert has_died, f"no handler reached the point {point}; see {fleet.folder}"
     fleet.wait(1)
     fleet.start()
 
