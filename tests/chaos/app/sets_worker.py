@@ -94,7 +94,7 @@ class Handlers:
         tables = [f"SELECT 1 FROM {job.name} WHERE member_of = {self._placeholder}" for job in MEMBER_JOBS]
         async with transaction(delivery) as connection:
             result = await connection.execute(" UNION ALL ".join(tables), [name] * len(tables))
-            left = await result.fetchall() if hasattr(result, "fetchall") else result.rows
+            left = result if isinstance(result, list) else await result.fetchall()  # psycopg returns a cursor
             self._journal.write("looked", name=name, left=len(left), waiting=progress.waiting)
             await self._write_effect(connection, name, progress.failed)
             self._reach("closing-in-transaction")
