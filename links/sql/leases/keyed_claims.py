@@ -1,7 +1,7 @@
 """Search an ordered or fair table for keys that have work, so that its keys take turns.
 
-`key_turns` explains *heads*, and `key_laps` explains *laps*, *pages* and *waiting* keys. A claim takes these steps, and
-stops as soon as it has enough rows:
+`KeyStatements` finds each key's *head*, and `key_laps` explains *laps*, *pages* and *waiting* keys. A claim takes these
+steps, and stops as soon as it has enough rows:
 
 1. Lease the heads that have been read already, and then any rows without a key that have been noticed.
 2. If a lap is under way, continue it to its end.
@@ -14,9 +14,10 @@ stops as soon as it has enough rows:
 A claim that has searched for `TIMING.key_search` stops in the middle of its lap. The next claim follows at once, and
 peeks before step 1.
 
-Where the dialect allows, the heads of step 1 are leased in the transaction of the settlement that frees their slots. A
-busy queue then needs one round trip for each cycle, and two more for each page. The turns end only once that
-transaction has committed. If it fails, the claim runs after the settlement, and offers the same heads.
+Where the dialect allows, the heads of step 1 are leased in the transaction of the settlement that frees their slots.
+The turns end only once that transaction has committed. If it fails, the claim runs after the settlement, and offers the
+same heads. There, `PageAhead` also reads the lap's next page while the handlers run, so that the handlers of a busy
+queue wait for only one round trip in each cycle.
 
 For example, the keys 1 to 300 have five ready rows each, and each claim wants ten rows:
 
@@ -29,17 +30,20 @@ For example, the keys 1 to 300 have five ready rows each, and each claim wants t
 
 from __future__ import annotations
 
+import contextlib
 import time
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, Generic, TypeVar
 
+from links.errors import LinkError
 from links.sql.consuming.claims import ClaimRequest, ClaimResult
 from links.sql.leases.claims import Claim
 from links.sql.leases.key_turns import KeyTurns
 from links.sql.leases.store import LeaseStore
 from links.sql.model.key_statements import KeyStatements, Rows
-from links.sql.model.session import Query, Session
+from links.sql.model.operation import Operation
+from links.sql.model.session import Locked, Query, Session, StatementFailed
 from links.sql.model.timing import TIMING
 
 T = TypeVar("T", bound=KeyTurns)
@@ -58,8 +62,7 @@ class KeyedClaim(Claim, Generic[T]):
     @property
     def result(self) -> ClaimResult:
         result = self.search.result
-        suspect = self._turns.suspect
-        return result._replace(complete=result.complete and self.searched, again_in=self._again_in, missed_head=suspect)
+        return result._replace(complete=result.complete and self.searched, again_in=self._again_in)
 
     def found_empty(self) -> None:
         super().found_empty()
@@ -77,8 +80,8 @@ class KeyedClaim(Claim, Generic[T]):
         return self.store.candidates_query(ClaimRequest(1))
 
     @abstractmethod
-    async def _lease_heads(self, session: Session, heads: Mapping[Any, Any]) -> None:
-        """Lease rows for the first of these keys, as far as the claim has room. This ends at least one key's turn."""
+    async def _serve_line(self, session: Session) -> None:
+        """Lease rows for the first keys in line, as far as the claim has room. This ends at least one key's turn."""
 
     async def _allowed(self, session: Session, found: Rows) -> Rows:
         """Return the (key, head id) rows of a query, with None as the head of each key that a limit makes wait."""
@@ -87,21 +90,8 @@ class KeyedClaim(Claim, Generic[T]):
     async def _built_in(self, session: Session) -> None:
         if self._is_empty:  # a search would write nothing, so it would show nothing about the table
             return
-        turns = self._turns
-        now = time.monotonic()
         self.searched = True
-        was_idle = turns.is_idle
-        turns.search_began()
-
-        if (suspect := turns.suspect_to_check(now)) is not None:
-            turns.suspect_check_began(now)
-            if not await self._keys.is_locked(session, *suspect):
-                turns.suspect_was_not_locked()
-
-        self.search.complete = await self._search(session, now + TIMING.key_search)
-        served_whole_lap = was_idle and turns.is_idle and not turns.laps.had_several_pages
-        if self.search.complete or served_whole_lap:
-            turns.every_key_served(time.monotonic())
+        self.search.complete = await self._search(session, time.monotonic() + TIMING.key_search)
 
     async def _peek(self, session: Session) -> tuple[Rows, bool]:
         """Return the keys whose rows have become due last, and whether no other key has any."""
@@ -155,24 +145,9 @@ class KeyedClaim(Claim, Generic[T]):
 
     async def _walk(self, session: Session, deadline: float) -> bool:
         """Continue the lap through all keys or begin one, and return whether it has ended with room for more rows."""
-        turns = self._turns
-        laps = turns.laps
+        laps = self._turns.laps
         while True:  # until the deadline at most
-            started = time.monotonic()
-            # The first two pages each share their round trip with another query.
-            also: list[Query] = []
-            if not laps.is_under_way:
-                also = [self._keyless]
-            elif laps.needs_newest:
-                also = [self._keys.newest]
-            page, after, others = await self._keys.page(session, laps.after, *also)
-            page = await self._allowed(session, page)
-            if not laps.is_under_way:
-                turns.keyless_checked(ready=bool(others[0].rows))
-            elif others:
-                laps.newest_read(others[0].value)
-            turns.page_read(page, after, self.search.rest.excludes, started, time.monotonic())
-
+            await self.read_page(session)
             if not await self._serve(session):
                 return False
             if not laps.is_under_way:
@@ -182,17 +157,51 @@ class KeyedClaim(Claim, Generic[T]):
                 self._again_in = 0.0
                 return False
 
+    async def read_page(self, session: Session) -> None:
+        """Put the keys of the lap's next page in line, or begin a lap. Cancellation: no effect."""
+        turns = self._turns
+        laps = turns.laps
+        started = time.monotonic()
+        # The first two pages each share their round trip with another query.
+        also: list[Query] = []
+        if not laps.is_under_way:
+            also = [self._keyless]
+        elif laps.needs_newest:
+            also = [self._keys.newest]
+        page, after, others = await self._keys.page(session, laps.after, *also)
+        page = await self._allowed(session, page)
+        if not laps.is_under_way:
+            turns.keyless_checked(ready=bool(others[0].rows))
+        elif others:
+            laps.newest_read(others[0].value)
+        turns.page_read(page, after, self.search.rest.excludes, started, time.monotonic())
+
     async def _serve(self, session: Session) -> bool:
         """Lease the rows whose turn it is, and return whether there is room for more."""
         turns = self._turns
         search = self.search
         while search.has_room:
-            if turns.has_heads:
-                if heads := turns.offer(search.rest.excludes):
-                    await self._lease_heads(session, heads)
+            if turns.in_line:
+                await self._serve_line(session)
             elif turns.has_keyless:
                 turns.keyless_turn_began()
                 await super()._built_in(session)
             else:
                 return True
         return False
+
+
+class PageAhead(Operation):
+    """Read the lap's next page after a claim has ended, if a further claim of `rows` rows would have to."""
+
+    reads_only = True
+
+    def __init__(self, claim: KeyedClaim[Any], turns: KeyTurns, rows: int) -> None:
+        self._claim = claim
+        self._turns = turns
+        self._rows = rows
+
+    async def run(self, session: Session) -> None:
+        if self._turns.needs_page_for(self._rows):  # Another claim may have run since this was submitted.
+            with contextlib.suppress(StatementFailed, LinkError, Locked):  # The next claim reports it.
+                await self._claim.read_page(session)
