@@ -93,8 +93,9 @@ class Handlers:
         progress = await self._app.job_set(name).progress()
         tables = [f"SELECT 1 FROM {job.name} WHERE member_of = {self._placeholder}" for job in MEMBER_JOBS]
         async with transaction(delivery) as connection:
-            left = await connection.execute(" UNION ALL ".join(tables), [name] * len(tables))
-            self._journal.write("looked", name=name, left=len(left.rows), waiting=progress.waiting)
+            result = await connection.execute(" UNION ALL ".join(tables), [name] * len(tables))
+            left = result if isinstance(result, list) else await result.fetchall()  # psycopg returns a cursor
+            self._journal.write("looked", name=name, left=len(left), waiting=progress.waiting)
             await self._write_effect(connection, name, progress.failed)
             self._reach("closing-in-transaction")
         if self._is_doomed("closing-committed"):
@@ -125,7 +126,8 @@ async def main(arguments):
 
     app = App(SqlBroker(arguments["url"]), observers=[lambda event: handlers.observe(event)])  # noqa: PLW0108
     handlers = Handlers(app, journal, folder, "?" if on_sqlite else "%s")
-    handle = partial(app.handle, concurrency=CONCURRENCY, on_error=BACKOFF)
+    concurrency = 1 if on_sqlite else CONCURRENCY  # SQLite allows a job only one handler transaction at a time.
+    handle = partial(app.handle, concurrency=concurrency, on_error=BACKOFF)
     handle(PART)(handlers.member)
     if arguments["closes"]:
         handle(INNER)(handlers.close)

@@ -61,7 +61,8 @@ def _wave(number, chance):
 def _kill(fleet, point):
     deaths = len(fleet.records["dying"])
     (fleet.folder / f"kill-{point}").touch()
-    fleet.wait(PATIENCE, lambda: len(fleet.records["dying"]) > deaths)
+    has_died = fleet.wait(PATIENCE, lambda: len(fleet.records["dying"]) > deaths)
+    assert has_died, f"no handler reached the point {point}; see {fleet.folder}"
     fleet.wait(1)
     fleet.start()
 
@@ -120,6 +121,7 @@ def faults(fleet, chance):
         return not fleet.unfinished()
 
     fleet.wait(PATIENCE, is_done)
+    fleet.wait(0)  # for the records of the last calls
     return [
         Figure("Sets that closed", len({each["name"] for each in fleet.records["closing"]}), at_least=SETS),
         Figure("Workers killed", len(fleet.records["dying"]), at_least=len(KILLS)),
