@@ -16,7 +16,7 @@ from settlement.outcomes import PARKED
 
 PARKED_BEYOND: Final = PARKED.delay / 2
 """A closing job counts as parked while it is due more than this many seconds from now."""
-_SHORTEST_BETWEEN_SWEEPS: Final = 1.5
+_SHORTEST_BETWEEN_SWEEPS: Final = 2.0
 _LONGEST_BETWEEN_SWEEPS: Final = 10.0
 _SWEEP_PAUSE_FACTOR: Final = 50
 
