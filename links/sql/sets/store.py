@@ -31,8 +31,14 @@ _BETWEEN_LOOKS_FOR_MISSING: Final = 10.0
 """The seconds for which waking, which is only a hint, assumes that a dropped table has not been created again."""
 
 
-class _Outdated(Exception):
-    """The statements have left out a table that takes part in sets, so their answer does not count."""
+class _Outdated(StatementFailed):
+    """The statements have left out a table that takes part in sets, so their answer does not count.
+
+    It is a `StatementFailed`, because only that undoes a block of a transaction that SQLite's operations share.
+    """
+
+    def __init__(self) -> None:
+        super().__init__("the list of tables has grown", Failure.SCHEMA_CHANGED)
 
 
 class _Check(Call[bool]):

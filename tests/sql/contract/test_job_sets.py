@@ -241,6 +241,22 @@ async def test_cancelling_ends_members_that_multiply_in_their_transactions(site)
 
 
 @everywhere
+async def test_cancelling_covers_the_tables_that_were_listed_since_the_last_call(site):
+    app = app_on(site, PART, OTHER, INNER, CLOSE)
+
+    async with app.open(consume=False, create=True):
+        await app.publish(PART, 0, member_of="inner")
+        await app.publish(INNER, "", after="inner", member_of="album")
+        assert await app.job_set("album").progress() == SetProgress(waiting=1, failed=0)
+        await app.publish(OTHER, 0, member_of="album")
+        await app.publish(CLOSE, "", after="album")
+
+        assert await app.job_set("album").cancel() == 4
+
+    assert [site.bodies(table) for table in ("part", "other", "inner_set", "finish")] == [[]] * 4
+
+
+@everywhere
 async def test_closing_jobs_that_are_checked_together_each_get_their_own_answer(site):
     await create(site, PART, CLOSE)
     with site.connection() as connection:
