@@ -78,5 +78,5 @@ def second_closing_job(name: str, queue: str) -> str:
 
 
 def pause_after_sweep(duration: float) -> float:
-    """Return the seconds between a look at all the parked jobs, which has taken `duration`, and the next look."""
+    """Return the seconds between a check of all the parked jobs, which has taken `duration`, and the next one."""
     return min(max(duration * _SWEEP_PAUSE_FACTOR, _SHORTEST_BETWEEN_SWEEPS), _LONGEST_BETWEEN_SWEEPS)

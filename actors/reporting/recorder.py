@@ -99,7 +99,7 @@ class LedgerRecorder:
         name, when, now = self._latest_error
         return name, now() - when
 
-    def tell_of_endings(self, function: Callable[[FinalStatus, Sequence[Received[Any]]], None]) -> None:
+    def report_endings_to(self, function: Callable[[FinalStatus, Sequence[Received[Any]]], None]) -> None:
         """Call a function of the library with all deliveries that get a final status from now on."""
         self._on_ended = function
         self.observed = True

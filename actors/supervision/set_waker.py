@@ -1,8 +1,8 @@
 """Wakes the closing jobs of job sets that have ended. `settlement.sets` explains that.
 
 One waker serves all the subscriptions of a runtime whose sets are in one store. Its mailbox holds the names of the sets
-of which a member has ended here, and it looks at those at once. If the runtime handles closing jobs, the waker also
-*sweeps*: it looks at every parked job every few seconds. That finds the sets that have no members at all, and those
+of which a member has ended here, and it checks those at once. If the runtime handles closing jobs, the waker also
+*sweeps*: it checks every parked job every few seconds. That finds the sets that have no members at all, and those
 whose last member was removed by an operator, an older release or a worker that has died since.
 
 Restart rule: after a failure, the waker degrades its subscriptions and tries again, without a limit. Cancellation: the
@@ -27,12 +27,12 @@ from settlement.sets import pause_after_sweep
 __all__ = ["FOLLOWING_SETS", "SetWaker", "wakers_of"]
 
 SPACING: Final = 0.25
-"""The least seconds between two looks, so that the members that end meanwhile share one statement."""
+"""The least seconds between two checks, so that the members that end meanwhile share one statement."""
 SLOW: Final = 10.0
-"""The seconds after which an unfinished look degrades the subscriptions."""
+"""The seconds after which an unfinished check degrades the subscriptions."""
 _AFTER_FAILURE: Final = 1.0
 _MOST_NAMES: Final = 1000
-"""How many names the mailbox holds. If more sets need a look, a sweep replaces it."""
+"""How many names the mailbox holds. If more sets need a check, a sweep replaces it."""
 FOLLOWING_SETS: Final = "following job sets"
 """The name under which health reports that a worker cannot tell which sets have ended.
 
@@ -56,7 +56,7 @@ class SetWaker:
         """Follow the deliveries of a subscription from now on. With `closing`, it handles closing jobs."""
         self._recorders.append(recorder)
         self._sweeps = self._sweeps or closing
-        recorder.tell_of_endings(self._deliveries_ended)
+        recorder.report_endings_to(self._deliveries_ended)
 
     def _deliveries_ended(self, status: FinalStatus, batch: Sequence[Received[Any]]) -> None:
         if status is FinalStatus.DELAYED:
@@ -85,10 +85,10 @@ class SetWaker:
             try:
                 await self.store.broker.until_up()
                 async with in_background(self._report_delay):
-                    await self._look()
+                    await self._check()
             except LinkError as error:
                 self._degrade(error)
-                self._next_sweep = trio.current_time()  # It covers the names that were being looked at.
+                self._next_sweep = trio.current_time()  # It covers the names that were being checked.
                 pause = _AFTER_FAILURE
             else:
                 for recorder in self._recorders:
@@ -96,8 +96,8 @@ class SetWaker:
                 pause = SPACING
             await trio.sleep(pause)
 
-    async def _look(self) -> None:
-        """Sweep if that is due, and otherwise look at the sets in the mailbox."""
+    async def _check(self) -> None:
+        """Sweep if that is due, and otherwise check the sets in the mailbox."""
         names = self._names
         self._names = set()
         started = trio.current_time()

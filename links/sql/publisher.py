@@ -376,7 +376,7 @@ class SqlPublisher(SchedulingPublisher):
         """
         dialect = self.database.dialect
 
-        async def look(session: Session) -> None:
+        async def check_others(session: Session) -> None:
             async def has_keys(other: Table[Any]) -> bool:
                 columns = await dialect.catalog.column_names(session, [other.name])
                 return other.unique_key in columns.get(other.name, ())
@@ -385,7 +385,9 @@ class SqlPublisher(SchedulingPublisher):
             await listing.refuse_other_closing_job(after, has_keys)
 
         await self.list_for_sets()
-        await self.database.call(look, f"cannot publish to {self.name!r}", table=set_listing_of(self.table.name))
+        await self.database.call(
+            check_others, f"cannot publish to {self.name!r}", table=set_listing_of(self.table.name)
+        )
         if not await self._insert_keyed(NewMessage(message, PARKED.delay), after, KeyAction.KEEP):
             raise PublishNotAccepted(second_closing_job(after, self.name))
 

@@ -78,14 +78,14 @@ def keys_table(name: str) -> str:
     return f"{name}_keys"
 
 
-def beside(table: str, name: str) -> str:
+def in_schema_of(table: str, name: str) -> str:
     """Return the full name of the table `name` that is in the same schema as `table`."""
     return ".".join((*split_name(table)[:-1], name))
 
 
 def set_listing_of(table: str) -> str:
     """Return the name of the table that lists the tables of job sets, given one of those."""
-    return beside(table, "job_set_tables")
+    return in_schema_of(table, "job_set_tables")
 
 
 def member_indexes(table: Table[Any]) -> list[IndexSpec]:

@@ -476,7 +476,7 @@ class Validator:
             existing = await self._catalog.indexes(self._session, schema)
             if not any(index.is_served_by(*each) for each in existing):
                 advice = await self._catalog.index_advice(self._session, schema, index)
-                return f"member=True lacks an index, so each look at a job set reads the whole table; run: {advice}"
+                return f"member=True lacks an index, so each check of a job set reads the whole table; run: {advice}"
         return None
 
     async def _all_valid(self, statements: Sequence[tuple[str, Parameters]]) -> bool:

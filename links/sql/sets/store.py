@@ -15,7 +15,7 @@ from links.set_store import Deletion, SetProgress, SetStore
 from links.sql.connections.submissions import Call
 from links.sql.database import Database
 from links.sql.model.codec import name_of
-from links.sql.model.ddl import CLOSING_JOBS, MEMBERS, beside, set_listing_of
+from links.sql.model.ddl import CLOSING_JOBS, MEMBERS, in_schema_of, set_listing_of
 from links.sql.model.operation import Lane, Merged
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Query, Session, StatementFailed
@@ -27,7 +27,7 @@ from settlement.delivery import Delivery
 T = TypeVar("T")
 _TRIES: Final = 10
 """How often an operation is tried if the tables keep changing. Each newly listed table costs one try at most."""
-_BETWEEN_LOOKS_FOR_MISSING: Final = 10.0
+_BETWEEN_CHECKS_FOR_MISSING: Final = 10.0
 """The seconds for which waking, which is only a hint, assumes that a dropped table has not been created again."""
 
 
@@ -93,7 +93,7 @@ class SqlSetStore(SetStore):
         """The tables that this process consumes. They count even if someone deletes them from the list."""
         self._cached: tuple[object, SetStatements] | None = None
         """The latest statements, with the connections on which they were read. Later ones may reach another server."""
-        self._next_look_for_missing = -math.inf
+        self._next_check_for_missing = -math.inf
 
     async def _call(
         self, function: Callable[[SetStatements, Session], Awaitable[T]], doing: str, *, idempotent: bool = True
@@ -161,7 +161,7 @@ class SqlSetStore(SetStore):
         await self._call(read, "cannot read the job sets")
 
     async def may_close(self, source: Source[Any], deliveries: Sequence[Delivery[Any]]) -> bool:
-        table = beside(self._listing, split_name(source.name)[-1])
+        table = in_schema_of(self._listing, split_name(source.name)[-1])
 
         async def read(names: Collection[str], session: Session) -> set[str]:
             return await self._run(partial(self._ids_of_ended, table, names), session)
@@ -190,8 +190,8 @@ class SqlSetStore(SetStore):
         self, names: Collection[str] | None, statements: SetStatements, session: Session
     ) -> dict[str, list[str]]:
         """Return the names of the sets that have ended, by the table in which their closing jobs are parked."""
-        if statements.missing and time.monotonic() >= self._next_look_for_missing:
-            self._next_look_for_missing = time.monotonic() + _BETWEEN_LOOKS_FOR_MISSING
+        if statements.missing and time.monotonic() >= self._next_check_for_missing:
+            self._next_check_for_missing = time.monotonic() + _BETWEEN_CHECKS_FOR_MISSING
             if await has_reappeared(self._database.dialect.catalog, session, statements):
                 raise _Outdated
         found = defaultdict[str, list[str]](list)

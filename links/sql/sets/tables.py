@@ -7,7 +7,7 @@ from collections.abc import Collection
 from typing import Any, Final
 
 from links.errors import LinkRefused
-from links.sql.model.ddl import CLOSING_JOBS, LISTED_KIND, LISTED_NAME, MEMBERS, beside
+from links.sql.model.ddl import CLOSING_JOBS, LISTED_KIND, LISTED_NAME, MEMBERS, in_schema_of
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Session, StatementFailed
 from links.sql.schemas.catalog import Catalog
@@ -54,7 +54,7 @@ async def read_statements(
     dead: list[TableSchema[Column]] = []
     closing: list[TableSchema[Column]] = []
     for each in listed:
-        name = beside(listing_name, each.name)
+        name = in_schema_of(listing_name, each.name)
         if each.kind == CLOSING_JOBS:
             closing += await with_column(name, _COLUMN_OF[each.kind])
         elif each.kind == MEMBERS:

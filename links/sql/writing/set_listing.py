@@ -15,7 +15,7 @@ from typing import Any
 import attrs
 
 from links.errors import PublishNotAccepted
-from links.sql.model.ddl import CLOSING_JOBS, LISTED_KIND, LISTED_NAME, MEMBERS, beside, set_listing_of
+from links.sql.model.ddl import CLOSING_JOBS, LISTED_KIND, LISTED_NAME, MEMBERS, in_schema_of, set_listing_of
 from links.sql.table import Table, split_name
 from links.sql.writing.unique_keys import Run
 from settlement.sets import second_closing_job
@@ -81,7 +81,7 @@ class SetListing:
         where = f"{LISTED_KIND} = '{CLOSING_JOBS}' AND {LISTED_NAME} <> {own}"
         others = await self.run(f"SELECT DISTINCT {LISTED_NAME} FROM {self._listing(bind)} WHERE {where}", bind.values)
         for (listed,) in others.rows:
-            other = Table.standard(beside(self.table.name, listed), closing=True)
+            other = Table.standard(in_schema_of(self.table.name, listed), closing=True)
             if await has_keys(other):
                 bind = self.bind()
                 holder = f"SELECT 1 FROM {bind.name(*split_name(other.name))} WHERE unique_key = {bind.value(name)}"

@@ -196,7 +196,7 @@ async def test_a_retired_job_holds_up_no_set_until_its_table_is_back(site):
 
 @everywhere
 async def test_closing_jobs_are_woken_in_a_table_that_was_dropped_and_made_again(site, monkeypatch):
-    monkeypatch.setattr("links.sql.sets.store._BETWEEN_LOOKS_FOR_MISSING", 0)
+    monkeypatch.setattr("links.sql.sets.store._BETWEEN_CHECKS_FOR_MISSING", 0)
     await create(site, INNER)
     with site.connection() as connection:
         insert(connection, INNER, "", after="gone")
