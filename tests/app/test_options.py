@@ -412,6 +412,27 @@ async def holds_a_key_back_during_a_retry():
     assert calls.messages == ["a1", "b1"]
 
 
+@row("Job.member", "Job.closing", "publish.member_of", "publish_many.member_of", "publish.after")
+async def closes_a_set_after_its_members():
+    part = Job("part", int, member=True)
+    whole = Job("whole", int, closing=True)
+    app = App(MemoryBroker())
+    seen = []
+
+    async def note(delivery):
+        await trio.sleep(delivery.message)
+        seen.append((delivery.member_of, delivery.after))
+
+    app.handle(part)(note)
+    app.handle(whole)(note)
+    async with app.open():
+        await app.publish(part, MINUTE, member_of="album")
+        await app.publish_many(part, [MINUTE], member_of="album")
+        await app.publish(whole, 0, after="album")
+        await trio.sleep(HOUR)
+    assert seen == [("album", None), ("album", None), (None, "album")]
+
+
 @row("Job.fair")
 async def lets_keys_take_turns():
     job = Job("entries", str, fair=True)

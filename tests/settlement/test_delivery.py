@@ -25,6 +25,8 @@ VALUES: dict[str, Any] = {
     "source": "orders",
     "id": "7",
     "key": "customer",
+    "member_of": "outer",
+    "after": "inner",
 }
 HANDLE = object()
 
@@ -40,11 +42,13 @@ def fields(of: Delivery[Any]) -> dict[str, Any]:
 def test_a_delivery_has_no_public_methods() -> None:
     """A handler settles by returning an outcome, so it cannot settle twice."""
     assert {name for name in dir(Delivery) if not name.startswith("_")} == {
+        "after",
         "attempt",
         "body",
         "headers",
         "id",
         "key",
+        "member_of",
         "message",
         "redelivery_count",
         "source",
@@ -88,7 +92,7 @@ def test_decoded_replaces_only_the_message(make: Callable[..., Delivery[Any]]) -
 
 
 def test_the_constructor_is_used_if_the_slot_layouts_differ(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("settlement.delivery._Draft", attrs.make_class("WithoutSlots", [*VALUES, "_handle"]))
+    monkeypatch.setattr("settlement.delivery._Draft", attrs.make_class("WithoutSlots", [*attrs.fields_dict(Delivery)]))
     result = new_delivery(**VALUES, handle=HANDLE)
 
     assert type(result) is Delivery
