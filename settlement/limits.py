@@ -41,7 +41,8 @@ class Limit:
         concurrency: The most handler calls that run at once, or None. With `per_key`, each message of a batch counts.
         rate: The most messages that start in a second, evenly spaced, or None. For 30 a minute, pass `30 / 60`.
             A batch starts together, and delays the next by its size. Starts can be late, so a second can have one more
-            than the rate, or above ten a second up to 7% more than that.
+            than the rate, or above ten a second up to 7% more than that. With `per_key`, a claim that the database
+            answers late can add another.
         per_key: If False, all the jobs that name the limit share it. If True, it belongs to one job with `fair=True`,
             and applies to each `key` of that job's messages separately.
     """
