@@ -455,6 +455,7 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
             `on_undecodable`, as it does for a subscription with a decoder.
         refunds: True if `decide` observes `RetryAfter.counted`, and `postpone` is implemented. Otherwise every delay
             counts as an attempt, and the runtime warns once.
+        has_due_times: Internal. Whether a message can arrive before it is due, so that `plan_if_early` is needed.
     """
 
     name: str
@@ -467,6 +468,7 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
     store: Source[Any] | None = None
     decodes: bool = False
     refunds: bool = False
+    has_due_times: bool = False
 
     # --- required
 
@@ -611,6 +613,21 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
 
         Returns:
             The plan, or None by default. The runtime then keeps the delivery, and calls the handler again later.
+        """
+        return None
+
+    def plan_if_early(self, delivery: Delivery[Any], policy: Policy) -> Plan[Any] | None:  # noqa: ARG002 -- for overrides
+        """For the runtime: plan how a message that is not due yet goes on waiting, without I/O.
+
+        With `has_due_times`, this is called for each delivery as it is received. The plan is carried out before any
+        decoder, limit or handler sees the delivery. It must use no attempt, and have no steps after the settlement.
+
+        Args:
+            delivery: The delivery, which is not decoded yet.
+            policy: The subscription's policy.
+
+        Returns:
+            The plan, or None if the message is due.
         """
         return None
 

@@ -35,6 +35,7 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "links.either_loop": {"trio", "links.abc", "links.errors"},
     "links.replacing": {"attrs"},
     "links.key_use": {"settlement"},
+    "links.due_times": {"settlement", "links.abc"},
     "links.limit_store": {"trio", "settlement", "links.abc"},
     "links.set_store": {"attrs", "settlement", "links.abc"},
     "links.waiting": {"attrs", "settlement"},
@@ -75,8 +76,8 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "links.urls": set(),
     "links.memory": SHARED,
     "links.sql": SHARED | {"links.extras", "links.urls", "psycopg", "pymysql"},
-    "links.amqp": SHARED | {"links.publishing", "links.extras", "links.urls", "cproton", "proton"},
-    "links.pubsub": SHARED | {"links.extras", "asyncio", "trio_asyncio", "grpc", "google"},
+    "links.amqp": SHARED | {"links.due_times", "links.publishing", "links.extras", "links.urls", "cproton", "proton"},
+    "links.pubsub": SHARED | {"links.due_times", "links.extras", "asyncio", "trio_asyncio", "grpc", "google"},
     "links.testing": SHARED | {"actors", "pytest"},
     "links": set(),  # links/__init__.py itself: importing one transport must not bring in another
 }

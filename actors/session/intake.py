@@ -12,6 +12,7 @@ from actors.session.backlog import Backlog
 from actors.session.in_flight import InFlight
 from actors.session.lease_keeper import LeaseKeeper
 from actors.session.limited_backlog import LimitedBacklog
+from actors.session.postponer import Postponer
 from actors.session.receive_failures import ReceiveFailures
 from actors.session.services import Services
 from actors.session.traits import Traits
@@ -90,20 +91,20 @@ class Intake:
         self.end = end
         self._scope.cancel()
 
-    async def run(self, progressed: Callable[[], None], postpone: Callable[[Received[Any], float], None]) -> None:
+    async def run(self, progressed: Callable[[], None], postponer: Postponer) -> None:
         """Fill the backlog until the session must end, then release what is not to be handled, and close it.
 
         Cancellation: the link releases a partly received batch.
         """
         try:
             with self._scope:
-                await self._receive(progressed)
+                await self._receive(progressed, postponer)
             self._stop_link()
             breaker = self._services.breaker
             if self._session.for_probe and self.end is SessionEnd.TRIPPED and breaker is not None:
                 # Another subscription ran the shared breaker's probe, and may run every later one too.
                 for received in self._backlog.take_all():
-                    postpone(received, breaker.circuit.search)
+                    postponer.postpone(received, breaker.circuit.search)
             await self._wind_down()
         finally:
             self._backlog.close()
@@ -119,7 +120,7 @@ class Intake:
         self.end = self.end or SessionEnd.ISOLATED
         await self.release([*self._unstarted, *self._backlog.take_all()])
 
-    async def _receive(self, progressed: Callable[[], None]) -> None:
+    async def _receive(self, progressed: Callable[[], None], postponer: Postponer) -> None:
         """Move deliveries from the link to the backlog whenever there are free slots, until the session ends."""
         session = self._session
         capacity = self._capacity
@@ -148,10 +149,13 @@ class Intake:
                 capacity.claim_size = min(session.size, capacity.limit)
             if session.keeper is not None:
                 session.keeper.watch(batch)
+            if session.traits.has_due_times:
+                batch = postponer.take_early(batch)
             self._backlog.put(batch)
             self.failures.clear()
             progressed()
-            self._screen(batch)
+            if batch:
+                self._screen(batch)
             del batch  # or its bodies would stay in memory until the next one arrives
 
     def _screen(self, batch: Sequence[Received[Any]]) -> None:

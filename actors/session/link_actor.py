@@ -371,8 +371,7 @@ class LinkActor:
             gather=gather,
         )
         self._pre_settlement = pre_settlement = PreSettlement(link, in_flight, settler, services.timer, dead_letters)
-        postponing_source = source if services.throttle.postpones else None
-        postponer = Postponer(postponing_source, in_flight, backlog, pre_settlement, settler)
+        postponer = Postponer(services, in_flight, backlog, pre_settlement, settler, services.throttle.postpones)
         context = WorkerContext(
             subscription,
             recorder,
@@ -410,7 +409,7 @@ class LinkActor:
                     confirm = partial(Confirmer(link, in_flight).run, unconfirmed)
                     self._start(nursery, "confirmer", self._reporting_failure, confirm)
                 try:
-                    await self._reporting_failure(partial(self._intake.run, progressed, postponer.postpone))
+                    await self._reporting_failure(partial(self._intake.run, progressed, postponer))
                 except BaseException:
                     # trio would cancel the nursery too, but would leave the tasks' frames in a reference cycle.
                     nursery.cancel_scope.cancel()

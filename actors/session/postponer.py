@@ -1,7 +1,8 @@
-"""Returns a message without using an attempt, for a breaker or for an inbox that is waiting for its database."""
+"""Returns a message without using an attempt: one that is not due yet, or that waits for a breaker or a database."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import attrs
@@ -9,8 +10,10 @@ import attrs
 from actors.session.backlog import Backlog
 from actors.session.in_flight import InFlight
 from actors.session.pre_settlement import PreSettlement
+from actors.session.services import Services
 from actors.session.settler import Settler
-from links.abc import Received, Settlement, Source
+from links.abc import Received, Settlement
+from settlement.plans import Plan, Wait
 
 __all__ = ["Postponer"]
 
@@ -20,26 +23,50 @@ class Postponer:
     """Puts off the deliveries of one link session without using their attempts.
 
     Attributes:
-        source: The source, or None if the link keeps its deliveries while the breaker is open.
+        services: The subscription and its recorder.
         in_flight: The session's deliveries.
         backlog: Takes the deliveries that are kept.
         pre_settlement: Publishes copies.
         settler: Sends settlements.
+        returns: Whether `postpone` may return deliveries to the broker. Otherwise the link keeps them.
     """
 
-    source: Source[Any] | None
+    services: Services
     in_flight: InFlight
     backlog: Backlog
     pre_settlement: PreSettlement
     settler: Settler
+    returns: bool
 
     def postpone(self, received: Received[Any], delay: float) -> None:
         """Return a message to the broker or, if that would cost an attempt, to the end of the backlog."""
-        plan = None if self.source is None else self.source.postpone(received.delivery, delay)
+        plan = self.services.subscription.source.postpone(received.delivery, delay) if self.returns else None
         if plan is None:
             self.in_flight.restart([received])
             self.backlog.put([received])
-        elif plan.before:
+        else:
+            self._carry_out(received, plan)
+
+    def take_early(self, batch: Sequence[Received[Any]]) -> list[Received[Any]]:
+        """Take over those of some new deliveries that are not due yet, and return the others."""
+        subscription = self.services.subscription
+        plan_if_early = subscription.source.plan_if_early
+        policy = subscription.policy
+        due: list[Received[Any]] = []
+        for received in batch:
+            plan = plan_if_early(received.delivery, policy)
+            if plan is None:
+                due.append(received)
+                continue
+            waits = bool(plan.before) and isinstance(plan.before[0], Wait)
+            if waits and not self.in_flight.capacity.hold_if_possible(received):
+                # It waits all the same, in a slot that a message for a handler could have had.
+                self.services.recorder.hold_filled()
+            self._carry_out(received, plan)
+        return due
+
+    def _carry_out(self, received: Received[Any], plan: Plan[Any]) -> None:
+        if plan.before:
             self.pre_settlement.start(Settlement(received, plan))
         else:
             self.settler.submit(Settlement(received, plan))

@@ -40,6 +40,7 @@ class Traits:
         self._at_most_once = source.at_most_once
         self.held = _count(source.held)
         self.refunds = source.refunds is True
+        self.has_due_times = source.has_due_times is True
         self.needs_consumer = link.needs_consumer is True
         self.pipelines = link.pipelines is True
         self.broker_dead_letters = link.broker_dead_letters is True

@@ -1,0 +1,50 @@
+"""The due time that a job's message carries on AMQP and Pub/Sub.
+
+One rule covers a delayed publish, a broker that ignores a delay, and a restart: a message carries its due time and its
+attempt, and no handler is called before that time. Each transport decides where an early message waits.
+
+A due time is a number of seconds since the Unix epoch. In a header it is written as decimal milliseconds.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import Final
+
+__all__ = ["DUE_HEADER", "LONGEST_DELAY", "encode_due", "time_left"]
+
+DUE_HEADER: Final = "x-due-at"
+"""The name of the header that holds the due time."""
+
+LONGEST_DELAY: Final = 10 * 366 * 86_400.0
+"""The longest delay that a message can carry, in seconds: ten years.
+
+A due time beyond that is taken for a mistake, such as microseconds in place of milliseconds.
+"""
+_CLOCK_DIFFERENCE: Final = 86_400.0
+"""How far a consumer's clock may be behind the publisher's before the longest delay would look like a mistake."""
+_DECIMAL: Final = re.compile(rb"[0-9]{1,18}")
+
+
+def encode_due(due: float) -> bytes:
+    """Return the header value for a due time. It is rounded up, so that the message is never early."""
+    return b"%d" % math.ceil(due * 1000)
+
+
+def time_left(value: bytes | int, now: float) -> float | None:
+    """Compute how long a message still has to wait.
+
+    Args:
+        value: Milliseconds since the Unix epoch, as the value of a header or as a number.
+        now: The present time, in seconds since the Unix epoch.
+
+    Returns:
+        The seconds until the message is due, which is 0 if it is. None if the value is malformed or absurd.
+    """
+    if isinstance(value, bytes) and not _DECIMAL.fullmatch(value):
+        return None
+    left = int(value) / 1000 - now
+    if left > LONGEST_DELAY + _CLOCK_DIFFERENCE:
+        return None
+    return max(left, 0.0)
