@@ -371,7 +371,16 @@ class LinkActor:
             gather=gather,
         )
         self._pre_settlement = pre_settlement = PreSettlement(link, in_flight, settler, services.timer, dead_letters)
-        postponer = Postponer(services, in_flight, backlog, pre_settlement, settler, services.throttle.postpones)
+        postponer = Postponer(
+            source,
+            subscription.policy,
+            recorder,
+            in_flight,
+            backlog,
+            pre_settlement,
+            settler,
+            returns=services.throttle.postpones,
+        )
         context = WorkerContext(
             subscription,
             recorder,

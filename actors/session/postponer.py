@@ -7,13 +7,14 @@ from typing import Any
 
 import attrs
 
+from actors.reporting.recorder import LedgerRecorder
 from actors.session.backlog import Backlog
 from actors.session.in_flight import InFlight
 from actors.session.pre_settlement import PreSettlement
-from actors.session.services import Services
 from actors.session.settler import Settler
-from links.abc import Received, Settlement
+from links.abc import Received, Settlement, Source
 from settlement.plans import Plan, Wait
+from settlement.policy import Policy
 
 __all__ = ["Postponer"]
 
@@ -23,7 +24,9 @@ class Postponer:
     """Puts off the deliveries of one link session without using their attempts.
 
     Attributes:
-        services: The subscription and its recorder.
+        source: The subscription's source.
+        policy: The subscription's policy.
+        recorder: Logs that no more deliveries can be held.
         in_flight: The session's deliveries.
         backlog: Takes the deliveries that are kept.
         pre_settlement: Publishes copies.
@@ -31,7 +34,9 @@ class Postponer:
         returns: Whether `postpone` may return deliveries to the broker. Otherwise the link keeps them.
     """
 
-    services: Services
+    source: Source[Any]
+    policy: Policy
+    recorder: LedgerRecorder
     in_flight: InFlight
     backlog: Backlog
     pre_settlement: PreSettlement
@@ -40,7 +45,7 @@ class Postponer:
 
     def postpone(self, received: Received[Any], delay: float) -> None:
         """Return a message to the broker or, if that would cost an attempt, to the end of the backlog."""
-        plan = self.services.subscription.source.postpone(received.delivery, delay) if self.returns else None
+        plan = self.source.postpone(received.delivery, delay) if self.returns else None
         if plan is None:
             self.in_flight.restart([received])
             self.backlog.put([received])
@@ -49,19 +54,16 @@ class Postponer:
 
     def take_early(self, batch: Sequence[Received[Any]]) -> list[Received[Any]]:
         """Take over those of some new deliveries that are not due yet, and return the others."""
-        subscription = self.services.subscription
-        plan_if_early = subscription.source.plan_if_early
-        policy = subscription.policy
         due: list[Received[Any]] = []
         for received in batch:
-            plan = plan_if_early(received.delivery, policy)
+            plan = self.source.plan_if_early(received.delivery, self.policy)
             if plan is None:
                 due.append(received)
                 continue
             waits = bool(plan.before) and isinstance(plan.before[0], Wait)
             if waits and not self.in_flight.capacity.hold_if_possible(received):
                 # It waits all the same, in a slot that a message for a handler could have had.
-                self.services.recorder.hold_filled()
+                self.recorder.hold_filled()
             self._carry_out(received, plan)
         return due
 
