@@ -49,6 +49,7 @@ from actors.supervision.startup import StartUp
 from actors.supervision.supervisor import Supervisor, unless_broken
 from actors.supervision.throttle import Throttle
 from links.abc import Broker, ConnectionState, Publisher, in_background, log, log_fields
+from links.background import if_slow
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from links.runtime import LINK, PROBLEMS, connection_of, resources_of
 from settlement.ledger import Ledger
@@ -239,7 +240,7 @@ class RunningSubscription:
             failing = partial(self._failing, ended)
             self._session = session = LinkActor(self._services, self.update_state, failing, isolated=isolated)
             try:
-                watch = in_background(self._report_slow_attach) if startup.gate.is_set() else nullcontext()
+                watch = if_slow(SLOW_ATTACH, self._report_slow_attach) if startup.gate.is_set() else nullcontext()
                 async with watch:
                     return await session.run(partial(self._attached, session, startup), self._progressed, startup.gate)
             finally:
@@ -254,9 +255,7 @@ class RunningSubscription:
         if not session_ended.is_set() and self._session is not None and (count := self._session.pool.running):
             self._report_waiting(count)
 
-    async def _report_slow_attach(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        task_status.started()
-        await trio.sleep(SLOW_ATTACH)
+    def _report_slow_attach(self) -> None:
         if self._cause in (Cause.RESUMED, Cause.DETACHED) and LINK not in self.recorder.degraded:
             problem = (
                 f"attaching has taken more than {SLOW_ATTACH:g} s, so no message is received; check that the server "

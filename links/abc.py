@@ -374,6 +374,12 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
     def _claim_only_when_asked(self) -> None:
         """For the runtime: claim no message ahead of a call of `receive`, because it might not be able to start."""
 
+    def _work_has_stopped(self, received: Received[R]) -> None:
+        """For the runtime: note that nothing works on a delivery any more that has ended without a settlement.
+
+        `forget` comes earlier if the delivery was lost, because a handler in a thread may run on.
+        """
+
     # --- confirmation
 
     async def flush(self) -> None:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
 import trio
 
 from settlement.groups import alone, raise_bare
 
-__all__ = ["in_background"]
+__all__ = ["if_slow", "in_background"]
 
 
 @asynccontextmanager
@@ -33,3 +33,14 @@ async def in_background(task: Callable[..., Any]) -> AsyncGenerator[None, None]:
             nursery.cancel_scope.cancel()
     except BaseExceptionGroup as group:
         raise_bare(alone(group))
+
+
+def if_slow(seconds: float, report: Callable[[], None]) -> AbstractAsyncContextManager[None]:
+    """Call `report` once if the block is still running after `seconds`. The block goes on."""
+
+    async def wait_and_report(task_status: trio.TaskStatus[None]) -> None:  # noqa: ASYNC114 -- started only below
+        task_status.started()
+        await trio.sleep(seconds)
+        report()
+
+    return in_background(wait_and_report)

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, Final, Protocol, TypeVar, cast
 
-from links.abc import Broker, Link, Lost, Source
+from links.abc import Broker, Link, Lost, Received, Source
 from links.cleanup import CleanupLimit as CleanupLimit  # noqa: PLC0414 -- for the runtime and the transports
 from links.cleanup import cleaning_up as cleaning_up  # noqa: PLC0414 -- the same
 from links.either_loop import SHARED_RUN as SHARED_RUN  # noqa: PLC0414 -- for the runtime
@@ -208,6 +208,11 @@ def with_key_limit(source: Source[Any], job: str, limit: Limit, tables: str) -> 
 def claim_only_when_asked(link: Link[Any]) -> None:
     """Make a link claim no message ahead of a call of `receive`."""
     link._claim_only_when_asked()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def work_has_stopped(link: Link[Any], received: Received[Any]) -> None:
+    """Let a link know that no handler runs any more for a delivery that has ended without a settlement."""
+    link._work_has_stopped(received)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def limit_store_of(broker: Broker, name: str) -> LimitStore | None:

@@ -30,6 +30,8 @@ T = TypeVar("T")
 NO_HEADERS: Mapping[str, bytes] = MappingProxyType({})
 MAX_UNIQUE_KEY = 255
 """The most characters of a unique key. With a group's name, it fits in every database's index."""
+CANCELLED = "trio-settlement: cancelled"
+"""Internal. The job set to which cancelling moves a running member, until its handler has stopped."""
 _UNSTORABLE = re.compile(r"[\0\ud800-\udfff]")
 
 
@@ -208,6 +210,8 @@ def check_unique_key(unique_key: object) -> None:
 def check_set_name(what: str, name: object) -> None:
     """Raise `ValueError`, which begins with `what`, unless this can be a job set's name, and so a unique key."""
     _check_exact_text(what, name)
+    if name == CANCELLED:
+        raise ValueError(f"{what} cannot be {CANCELLED!r}, which is reserved; nothing was written")
 
 
 def _check_exact_text(what: str, text: object) -> None:

@@ -14,7 +14,7 @@ from tests.support.source_code import PATHS, for_each, imports_and_docstrings, n
 pytestmark = pytest.mark.slow
 
 SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors", "links.job", "links.runtime", "links.waiting"}
-SHARED |= {"links.key_use", "links.limit_store", "links.set_store"}
+SHARED |= {"links.background", "links.key_use", "links.limit_store", "links.set_store"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "actors.portal.asyncio_portal": SHARED | {"actors", "asyncio"},
     "actors.portal.handler_tasks": SHARED | {"actors", "asyncio"},

@@ -73,6 +73,9 @@ class JobSet:
         A running handler is cancelled when its worker next renews the lease. Its `transaction` does not commit, so it
         adds no further member there. A member that it publishes in any other way runs as usual.
 
+        In a database, a running member that has a key keeps its row until its handler has stopped or its lease has
+        expired, so that the key stays within its limit and in order. The row is then in no set, and is never delivered.
+
         Returns:
             The number of jobs that were deleted.
 
@@ -80,7 +83,8 @@ class JobSet:
             OperationFailed: Members were added as fast as they were deleted. The closing job is gone.
 
         Cancellation:
-            Some members may be left, and run. The closing job is gone if any member was deleted. Call again.
+            Some members may be left, and run. The closing job is gone if any member was deleted. Call again. That
+            does not find the members of a nested set whose closing job is gone, so cancel such a set by its own name.
         """
         names = {self.name}
         deleted = 0

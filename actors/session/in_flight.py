@@ -25,6 +25,7 @@ from actors.reporting.recorder import LedgerRecorder
 from actors.session.capacity import Capacity
 from links.abc import Link, Received, Settlement
 from links.errors import RolledBack
+from links.runtime import work_has_stopped
 from settlement.ledger import FinalStatus
 
 __all__ = ["Holder", "InFlight"]
@@ -75,6 +76,11 @@ class InFlight:
     def count(self) -> int:
         """Return the number of deliveries that have no final status yet. Any thread may call this."""
         return len(self._states) + self._unconfirmed_count
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether the settlement of any delivery is on the way to the broker."""
+        return any(isinstance(state, Settlement) for state in self._states.values())
 
     # --- who has a delivery
 
@@ -184,6 +190,7 @@ class InFlight:
         """End a delivery without settling it, and free all the capacity that it holds."""
         if received in self._states:
             self._end_without_settlement(self.default_status if status is None else status, received)
+        work_has_stopped(self._link, received)
         self.capacity.cancel_copy(received)
         self.capacity.end_hold(received)
         self.capacity.free([received])

@@ -74,7 +74,7 @@ from actors.session.worker import Worker, WorkerContext
 from actors.session.worker_pool import WorkerPool
 from actors.state import Decision, SessionEnd, SessionFacts
 from actors.subscription import BatchSubscription, OfJob, in_flight_limit
-from actors.supervision.isolation import WIND_DOWN
+from actors.supervision.isolation import QUIET, WIND_DOWN
 from actors.supervision.supervisor import TRANSIENT
 from links.abc import ConnectionState, Link, Received, SettlementMode, log, log_fields
 from links.errors import LinkError
@@ -140,6 +140,8 @@ class LinkActor:
         self._end_when_finished: SessionEnd | None = None
         """Why the session is to end once its started deliveries are settled, or None if it is to go on."""
         self._end_requested = trio.Event()
+        self._workers_ended = trio.Event()
+        """Set when the last worker has ended, unless a drain is the reason."""
 
     # --- reports; any thread may use `count`
 
@@ -339,7 +341,9 @@ class LinkActor:
             self._start(background, "idle timer", _report_idle_progress, progressed)
             if self._subscription.stuck_after is not None:
                 self._start(background, "progress watcher", watch_progress, services, session, self._intake)
-            await self._work(reader, dead_letters, progressed)
+            with trio.CancelScope() as pipeline:
+                self._start(background, "last settlements", self._limit_last_settlements, pipeline)
+                await self._work(reader, dead_letters, progressed)
             background.cancel_scope.cancel()
 
     async def _work(
@@ -407,7 +411,7 @@ class LinkActor:
             if backlog:
                 await self._intake.release(backlog.take_all())
             if not self._drain.requested.is_set():
-                nursery.cancel_scope.relative_deadline = WIND_DOWN
+                self._workers_ended.set()
 
         try:
             async with trio.open_nursery() as nursery:
@@ -470,6 +474,21 @@ class LinkActor:
                 await self._session.in_flight.capacity.changed()
             if self._end_when_finished is not None:
                 self._end(self._end_when_finished)
+
+    async def _limit_last_settlements(self, pipeline: trio.CancelScope) -> None:
+        """Cancel the pipeline once its held delays and failing settlements have had `WIND_DOWN` seconds to end.
+
+        A link that keeps its leases has that time anew after an outage, which must not discard a handler's outcome.
+        """
+        await self._workers_ended.wait()
+        broker = self._subscription.source.broker
+        deadline = trio.current_time() + WIND_DOWN
+        while trio.current_time() < deadline:
+            await trio.sleep_until(min(trio.current_time() + QUIET, deadline))
+            is_connected = connection_of(broker).state is ConnectionState.UP
+            if self.keeps_leases and (self._session.in_flight.is_sending or not is_connected):
+                deadline = trio.current_time() + WIND_DOWN
+        pipeline.cancel()
 
     async def _end_long_wait(self, backlog: LimitedBacklog) -> None:
         """End the session if a limit keeps its deliveries waiting for long, because they have no lease to renew.

@@ -45,7 +45,7 @@ MAX_QUIET: Final = 8.0
 WIND_DOWN: Final = 10.0
 """The seconds for which an ending session waits for held delays and failing settlements, after its last handler.
 
-A drain has its own limits instead.
+A drain has its own limits instead. On a link that keeps its leases, the time begins anew after an outage.
 """
 LOCK_TIMEOUT: Final = 60.0
 """Seconds to wait for the isolation of other subscriptions, which may be stuck or depend on this one."""

@@ -16,7 +16,8 @@ import trio
 from actors.errors import LinkGaveUp
 from actors.reporting.recorder import LedgerRecorder
 from actors.supervision.startup import StartUp
-from links.abc import Broker, in_background, log, log_fields
+from links.abc import Broker, log, log_fields
+from links.background import if_slow
 from links.errors import LinkError, LinkRefused
 
 __all__ = ["PauseFollower", "PauseTable"]
@@ -102,7 +103,7 @@ class PauseFollower:
     async def _follow_once(self) -> LinkError | None:
         """Read the table and apply its pauses. Return the error if it cannot be read."""
         try:
-            async with in_background(self._report_delay):
+            async with if_slow(SLOW, self._report_delay):
                 await self.table.broker.until_up()
                 names = await self.table.paused()
         except LinkError as error:
@@ -124,9 +125,7 @@ class PauseFollower:
                 log.warning("%s: the operator's pause has ended", name, extra=log_fields(name))
             self._changed(name)
 
-    async def _report_delay(self, task_status: trio.TaskStatus[None]) -> None:  # noqa: ASYNC114 -- started only above
-        task_status.started()
-        await trio.sleep(SLOW)
+    def _report_delay(self) -> None:
         self._degrade(
             f"table {self.table.name!r} on {self.table.broker.name} could not be read within {SLOW:g} s; check that "
             "the database responds, and that no transaction has locked the table"

@@ -18,7 +18,8 @@ from typing import Any, Final
 import trio
 
 from actors.reporting.recorder import LedgerRecorder
-from links.abc import Received, Source, in_background
+from links.abc import Received, Source
+from links.background import if_slow
 from links.errors import LinkError
 from links.set_store import SetStore, in_sets
 from settlement.ledger import FinalStatus
@@ -84,7 +85,7 @@ class SetWaker:
             self._has_mail = trio.Event()
             try:
                 await self.store.broker.until_up()
-                async with in_background(self._report_delay):
+                async with if_slow(SLOW, self._report_delay):
                     await self._check()
             except LinkError as error:
                 self._degrade(error)
@@ -114,9 +115,7 @@ class SetWaker:
         elif self._sweeps:
             self._next_sweep = min(self._next_sweep, now + pause_after_sweep(now - started))
 
-    async def _report_delay(self, task_status: trio.TaskStatus[None]) -> None:  # noqa: ASYNC114 -- started only above
-        task_status.started()
-        await trio.sleep(SLOW)
+    def _report_delay(self) -> None:
         self._degrade(
             f"{self.store.broker.name} has not answered within {SLOW:g} s; check that the database responds, and that "
             "no transaction has locked a table of members or closing jobs"

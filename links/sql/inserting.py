@@ -19,7 +19,7 @@ from links.sql.connection_types import Awaited, Blocking
 from links.sql.frameworks import ApplicationCall, Target, commits_at_once
 from links.sql.model.codec import dump_headers, load_row, name_of
 from links.sql.schemas.job_or_table import table_and_group
-from links.sql.table import InboxColumns, Table, inserting_module, only_payloads_differ
+from links.sql.table import InboxColumns, Table, inserting_module, only_payloads_differ, roles_in_sets
 from links.sql.transaction import SqlConnection
 from links.sql.writing.explicit_ids import review_insert
 from links.sql.writing.inbox_ids import MessageId, Unstorable, as_text, text_problem
@@ -28,7 +28,7 @@ from links.sql.writing.recorder import PendingRecord, Recorder, not_recorded
 from links.sql.writing.unique_keys import KeyAction, check_table_for
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, check_unique_key
 from settlement.outcomes import PARKED, Duration, due_time
-from settlement.sets import SetRoles, check_publish
+from settlement.sets import check_publish
 
 T = TypeVar("T")
 Message: TypeAlias = bytes | str | Mapping[str, Any]
@@ -235,7 +235,7 @@ class _Destination(NamedTuple):
     ) -> None:
         """Raise `ValueError` if a call's options do not fit the part that the table takes in job sets."""
         name = self.table.name if self.job is None else self.job.name
-        roles = SetRoles(self.table.member_of is not None, self.table.closing)
+        roles = roles_in_sets(self.table)
         check_publish(name, roles, member_of=member_of, after=after, is_delayed=when is not None, unique_key=unique_key)
 
     def notifies(self, notify: bool | None) -> Notify:

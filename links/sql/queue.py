@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import AsyncGenerator, Callable, Collection, Hashable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import partial
@@ -48,7 +49,7 @@ from links.sql.schemas.validate import (
     review_foreign_keys,
 )
 from links.sql.sets.store import set_store
-from links.sql.table import Table, check_table, takes_part_in_sets
+from links.sql.table import Table, check_table, roles_in_sets, takes_part_in_sets
 from links.sql.transaction import transaction
 from links.sql.writing.row_replay import publishable_row
 from settlement import sql
@@ -58,7 +59,6 @@ from settlement.limits import Limit
 from settlement.outcomes import Ack, Duration, as_seconds
 from settlement.plans import Plan, Publish, Step
 from settlement.policy import Ending, Policy, positive
-from settlement.sets import SetRoles
 
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -287,8 +287,7 @@ class SqlQueue(Source[R]):
     def _in_sets(self) -> InSets | None:
         if not takes_part_in_sets(self.table):
             return None
-        roles = SetRoles(self.table.member_of is not None, self.table.closing)
-        return InSets(set_store(self._database, self.table.name), roles)
+        return InSets(set_store(self._database, self.table.name), roles_in_sets(self.table))
 
     def _first_warning(self, subject: str) -> bool:
         """Return True only the first time that any link of this queue is about to warn of a subject."""
@@ -506,7 +505,9 @@ class SqlQueue(Source[R]):
     async def _join_sets(self, spec: QueueSpec, *, checking: bool) -> None:
         """Check the tables of job sets, or raise `LinkRefused`. List this one, so that publishers need not."""
         try:
-            await set_store(self._database, self.table.name).check(self.table)
+            # Another job's table may be locked, which must not hold up this one. The waker then reports it.
+            with trio.move_on_after(math.inf if checking else TIMING.check_of_sets):
+                await set_store(self._database, self.table.name).check(self.table)
             if not checking:
                 await SqlPublisher(self._database, self.table, self.group).list_for_sets()
         except (LinkRefused, PublishNotAccepted) as error:

@@ -17,6 +17,7 @@ from links.sql.roles import QUEUE_ROLES
 from links.sql.sqlalchemy_tables import DIALECTS, declare
 from links.sql.times import NOW, TimeFormat, parse_format
 from settlement.aliases import AttributeAlias
+from settlement.sets import SetRoles
 
 R = TypeVar("R")
 M = TypeVar("M")
@@ -569,6 +570,11 @@ def keys_take_turns(table: Table[Any]) -> bool:
 def takes_part_in_sets(table: Table[Any]) -> bool:
     """Return whether a table's rows can be members of job sets, or close them."""
     return table.member_of is not None or table.closing
+
+
+def roles_in_sets(table: Table[Any]) -> SetRoles:
+    """Return what a table's rows can be in job sets."""
+    return SetRoles(table.member_of is not None, table.closing)
 
 
 def defaults_of(table: Table[Any]) -> Mapping[str, Any]:

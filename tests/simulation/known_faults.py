@@ -114,6 +114,21 @@ UNRELEASED = {
         ("start", {"worker": 1, "queues": "ab", "ticks": 3}),
         ("break_connection", {}),
     ])),
+    "an outage outlasts the end of an isolation": ("a_long_outage_costs_only_what_others_take", History(191, 3, [
+        ("start", {"process": 1}),
+        ("cut_off", {"seconds": 900, "then": 100}),
+        ("pause", {"then": 2, "ticks": 3}),
+        ("start", {"worker": 2, "queues": "ab", "limit": 3, "lease": 60, "patient": True, "of_app": True}),
+        ("resume", {"worker": 2, "then": 20}),
+        ("publish", {"count": 3, "result": "crash", "process": 0, "then": 20}),
+        ("publish", {"then": 700}),
+        ("publish", {"process": 0, "then": 20}),
+        ("publish", {"queue": "b", "count": 9, "seconds": 30}),
+        ("watch", {"then": 100}),
+        ("publish", {"then": 20}),
+        ("watch", {"then": 20}),
+        ("cut_off", {"seconds": 100, "then": 100}),
+    ])),
 }
 # fmt: on
 

@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 import trio
 
 from links.abc import Received, Settlement, Verdict
-from links.errors import ConnectionBroken
+from links.errors import ConnectionBroken, LeaseLost
 from links.runtime import LINK
 from links.sql.connections.shared import Connections
 from links.sql.connections.submissions import Submission
@@ -28,6 +28,7 @@ from links.sql.consuming.claims import ClaimRequest
 from links.sql.consuming.link import LinkContext, SqlLink
 from links.sql.consuming.outages import Losses
 from links.sql.consuming.set_aside import Step
+from links.sql.leases.cancelled_members import delete_if_cancelled
 from links.sql.leases.claims import Claim
 from links.sql.leases.fair_claims import FairClaim
 from links.sql.leases.fair_turns import FairTurns
@@ -48,6 +49,7 @@ from links.sql.model.codec import any_large, total_size
 from links.sql.model.session import is_read_only
 from links.sql.model.statements import QueueSpec
 from links.sql.model.timing import TIMING
+from settlement.delivery import CANCELLED
 from settlement.key_limits import pace_of
 from settlement.limits import Limit
 from settlement.sql import Finish
@@ -106,6 +108,7 @@ class LeaseLink(SqlLink[R]):
         self._lost_claims = LostClaims(store, submissions, rows, context.schedule.wake)
         self.settle_alone = rows.with_transactions
         self._turns = _new_turns(context.spec)
+        self._has_members = context.spec.table.member_of is not None
         self._followed: set[Any] = set()
         """The ids of the rows being settled whose keys need no search, because their next rows have been claimed."""
         self._ahead: list[Received[R]] = []
@@ -351,6 +354,10 @@ class LeaseLink(SqlLink[R]):
             # If the next claim would take the row again, let its lease expire instead.
             if received.token.id not in self.aside.rows(Step.CLAIM) or "claim" in self.context.spec.custom:
                 self._rows.move([received], State.ENDED)
+        if self._has_members:
+            cancelled = [found.pop(row_id) for row_id, each in [*found.items()] if each.delivery.member_of == CANCELLED]
+            self._rows.move(cancelled, State.ENDED)
+            self._delete_if_cancelled(cancelled)
         claimed = [*found.values()]
         if unreadable or len(claimed) > room:  # a delivery whose settlement failed keeps its slot
             self._releases.release(unreadable + claimed[room:])
@@ -459,7 +466,17 @@ class LeaseLink(SqlLink[R]):
             if not self._followed >= ids:
                 self._schedule.wake()  # the next row of a key can start
             self._followed -= ids
+        if self._has_members and any(verdicts):
+            pairs = zip(settlements, verdicts, strict=True)
+            self._delete_if_cancelled(each.received for each, verdict in pairs if isinstance(verdict, LeaseLost))
         return verdicts
+
+    def _work_has_stopped(self, received: Received[R]) -> None:
+        if self._has_members and received not in self._rows:
+            self._delete_if_cancelled([received])
+
+    def _delete_if_cancelled(self, deliveries: Iterable[Received[R]]) -> None:
+        delete_if_cancelled(deliveries, self.context, self._store, self._submissions)
 
     async def extend(self, held: Sequence[Received[R]]) -> Sequence[Received[R]]:
         """Renew the leases that are not being settled, and return the deliveries whose leases are lost.

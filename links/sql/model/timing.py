@@ -20,6 +20,8 @@ class Timing:
     """How long a cancelled task waits, shielded, for its interrupted statement or for the end of its transaction."""
     small_claims = 60.0
     """How long a queue's claims ask for fewer rows after one has timed out, unless they turn out to be quick."""
+    check_of_sets = 5.0
+    """How long a consumer waits for the other tables of job sets to be checked, before it starts all the same."""
     recheck = 0.1
     """The pause between two checks of a condition whose change wakes no task."""
 

@@ -16,6 +16,7 @@ from links.sql.model.ddl import LISTED_KIND, LISTED_NAME
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Query
 from links.sql.model.statements import all_of, parked
+from settlement.delivery import CANCELLED
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -138,6 +139,22 @@ class SetStatements:
         closes = table["unique_key"].as_name if any(table is each for each in self.closing) else "NULL"
         rows = f"{table.by_index('member_of', 'j')} WHERE {table['member_of'].among('ids')}"
         return f"SELECT {table['id'].as_id}, {closes} FROM {rows} LIMIT {AT_ONCE}", {"ids": [*names]}
+
+    @staticmethod
+    def delete_unless_in_slot(table: TableSchema[Column], ids: list[Any]) -> Query:
+        """Delete members, except those whose leases may be slots of their keys."""
+        condition = f"({table['locked_until'].sql} IS NULL OR {table['partition_key'].sql} IS NULL)"
+        return table.delete("id", condition), {"ids": ids}
+
+    @staticmethod
+    def revoke(table: TableSchema[Column], ids: list[Any]) -> Query:
+        """Take members from their holders and their sets, but keep their leases; see `leases.cancelled_members`."""
+        member_of = table["member_of"]
+        attempt = table["attempt"].sql
+        assignments = [f"{member_of.sql} = {member_of.bound('name')}", f"{attempt} = {attempt} + 1"]
+        if "unique_key" in table:  # Otherwise a new message with this key would be skipped.
+            assignments.append(f"{table['unique_key'].sql} = NULL")
+        return table.update_by_key(", ".join(assignments), "id"), {"ids": ids, "name": CANCELLED}
 
     @staticmethod
     def closing_jobs(closing: TableSchema[Column], names: Collection[str]) -> Query:

@@ -111,7 +111,7 @@ class SqlSetStore(SetStore):
                 raise
             raise LinkRefused(
                 f"{error}; grant this user SELECT on {self._listing!r}, on the tables that it lists and on their dead "
-                "letters, UPDATE on those of closing jobs, and DELETE on those whose sets it cancels"
+                "letters, UPDATE on those of closing jobs, and DELETE and UPDATE on those whose sets it cancels"
             ) from error.__cause__
 
     async def _with_statements(self, function: Callable[[SetStatements, Session], Awaitable[T]], session: Session) -> T:
@@ -133,7 +133,10 @@ class SqlSetStore(SetStore):
                 self._cached = None  # A table may have been dropped or altered.
                 if is_new:
                     raise
-        raise OperationFailed(f"the tables that {self._listing!r} lists keep changing; try again")
+        raise OperationFailed(
+            f"the tables that {self._listing!r} lists keep changing, or this job's own table has been dropped; try "
+            "again, and run `trio-settlement check` if this recurs"
+        )
 
     async def _select(self, session: Session, query: Query) -> Sequence[Sequence[Any]]:
         return (await self._database.dialect.catalog.through_indexes(session, query)).rows
@@ -234,18 +237,29 @@ class SqlSetStore(SetStore):
         A member that is being acknowledged may be adding the set's closing job. Deleting that member waits for its
         commit, and the closing job is found afterwards. So a cancelled set never looks as if it had ended.
         """
-
-        async def delete(table: TableSchema[Column], ids: list[Any]) -> int:
-            return (await session.execute(table.delete("id"), {"ids": ids})).rowcount if ids else 0
-
         deleted = 0
         nested: set[str] = set()
         for table in statements.members:
             rows = await self._select(session, statements.some_members(table, names))
             nested.update(closes for _, closes in rows if closes is not None)
-            deleted += await delete(table, [row_id for row_id, _ in rows])
+            if rows:
+                deleted += await self._delete_members(table, [row_id for row_id, _ in rows], statements, session)
         for table in statements.closing:
             rows = await self._select(session, statements.closing_jobs(table, names))
-            deleted += await delete(table, [row_id for (row_id,) in rows])
+            if rows:
+                deleted += (await session.execute(table.delete("id"), {"ids": [row_id for (row_id,) in rows]})).rowcount
         left = await self._select_from_all(statements, session, statements.any_left({*names, *nested}))
         return Deletion(deleted, nested, is_complete=not any(is_left for (is_left,) in left))
+
+    @staticmethod
+    async def _delete_members(
+        table: TableSchema[Column], ids: list[Any], statements: SetStatements, session: Session
+    ) -> int:
+        """Delete members, or revoke those that keep a slot of their key, and return how many there were.
+
+        Deleting comes first, so that a row which is claimed between the two statements is revoked.
+        """
+        count = (await session.execute(*statements.delete_unless_in_slot(table, ids))).rowcount
+        if count < len(ids):
+            count += (await session.execute(*statements.revoke(table, ids))).rowcount
+        return count

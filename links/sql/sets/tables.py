@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection
-from typing import Any, Final
+from typing import Any
 
 from links.errors import LinkRefused
 from links.sql.model.ddl import CLOSING_JOBS, LISTED_KIND, LISTED_NAME, MEMBERS, in_schema_of
@@ -16,9 +16,6 @@ from links.sql.sets.statements import Listed, SetStatements
 from links.sql.table import Table, split_name
 
 # ruff: noqa: S608 -- identifiers are quoted
-
-_COLUMN_OF: Final = {MEMBERS: "member_of", CLOSING_JOBS: "unique_key"}
-"""For each kind of listed table, the column that has the names of sets."""
 
 
 async def read_statements(
@@ -56,11 +53,11 @@ async def read_statements(
     for each in listed:
         name = in_schema_of(listing_name, each.name)
         if each.kind == CLOSING_JOBS:
-            closing += await with_column(name, _COLUMN_OF[each.kind])
+            closing += await with_column(name, "unique_key")
         elif each.kind == MEMBERS:
-            members += await with_column(name, _COLUMN_OF[each.kind])
+            members += await with_column(name, "member_of")
             dead_name = catalog.ddl.dead_letter_name(Table.standard(name)) or ()
-            dead += await with_column(".".join(dead_name), _COLUMN_OF[each.kind])
+            dead += await with_column(".".join(dead_name), "member_of")
     return SetStatements(listing, listed, members, dead, closing, dict(missing))
 
 

@@ -7,15 +7,16 @@ from functools import partial
 import pytest
 import trio
 
-from actors import App, Job
+from actors import App, Job, Limit
 from actors.admin import Filter, SetProgress
 from links.errors import LinkRefused, PublishNotAccepted
 from links.set_store import in_sets
 from links.sql import SqlBroker, Table, insert, insert_many, transaction
+from links.sql.model.timing import TIMING
 from links.sql.sets.store import SqlSetStore
-from settlement import DeadLetter
+from settlement import DeadLetter, Retry
 from tests.support.own_tables import everywhere, on_servers
-from tests.support.sql_variants import record_calls
+from tests.support.sql_variants import backends, record_calls
 from tests.support.waiting import PATIENCE, until
 
 # ruff: noqa: S608 -- the tests' own names
@@ -238,6 +239,115 @@ async def test_cancelling_ends_members_that_multiply_in_their_transactions(site)
 
     assert [site.bodies(table) for table in ("part", "other", "inner_set", "finish")] == [[]] * 4
     assert closed == []
+
+
+ONE_AT_A_TIME = [
+    pytest.param({"fair": True}, {"limited_by": Limit("tenant", concurrency=1, per_key=True)}, id="limited"),
+    pytest.param({"ordered": True}, {}, id="ordered"),
+]
+
+
+@everywhere
+@pytest.mark.parametrize(("kind", "options"), ONE_AT_A_TIME)
+@pytest.mark.parametrize("outcome", [None, Retry(), DeadLetter()], ids=str)
+async def test_a_cancelled_member_keeps_its_keys_slot_until_its_call_ends(site, kind, options, outcome):
+    job = Job("part", str, member=True, unique_key=True, **kind)
+    app = app_on(site)
+    events = []
+    may_end = trio.Event()
+
+    @app.handle(job, concurrency=4, lease=3600, **options)
+    async def part(delivery):
+        events.append(delivery.message)
+        if delivery.message != "cancelled":
+            return None
+        await may_end.wait()
+        events.append("ended")
+        return outcome
+
+    async with app.open(create=True):
+        await app.publish(job, "cancelled", key="ada", member_of="album", unique_key="cover")
+        await until(lambda: events)
+        assert await app.job_set("album").cancel() == 1
+        assert await app.job_set("album").progress() == SetProgress(waiting=0, failed=0)
+
+        assert await app.publish(job, "next", key="ada", member_of="album", unique_key="cover")
+        await app.publish(job, "of another key", key="bob")
+        await until(lambda: "of another key" in events)
+        may_end.set()
+        await until(lambda: not site.bodies("part"))
+
+    assert events == ["cancelled", "of another key", "ended", "next"]
+    assert site.bodies("dead_part") == []
+
+
+@everywhere
+async def test_a_cancelled_thread_keeps_its_keys_slot_after_its_worker_has_noticed(site, monkeypatch):
+    monkeypatch.setattr("links.sql.queue.SqlQueue.renewal", lambda _: 0.05)
+    job = Job("part", str, member=True, ordered=True)
+    app = app_on(site)
+    events = []
+    may_end = threading.Event()
+
+    @app.handle(job, concurrency=4, lease=3600)
+    def part(delivery):
+        events.append(delivery.message)
+        if delivery.message == "cancelled":
+            may_end.wait(PATIENCE)
+            events.append("ended")
+
+    async with app.open(create=True) as runtime:
+        await app.publish(job, "cancelled", key="ada", member_of="album")
+        await until(lambda: events)
+        await app.job_set("album").cancel()
+        await runtime.wait_for("part", superseded=1, within=PATIENCE)
+
+        await app.publish(job, "next", key="ada")
+        await app.publish(job, "of another key", key="bob")
+        await until(lambda: "of another key" in events)
+        may_end.set()
+        await until(lambda: not site.bodies("part"))
+
+    assert events == ["cancelled", "of another key", "ended", "next"]
+
+
+@everywhere
+@pytest.mark.parametrize(("kind", "options"), ONE_AT_A_TIME)
+async def test_a_cancelled_member_whose_worker_has_died_is_never_delivered(site, kind, options):
+    job = Job("part", str, member=True, **kind)
+    app = app_on(site)
+    handled = []
+
+    @app.handle(job, **options)
+    async def part(delivery):
+        handled.append(delivery.message)
+
+    async with app.open(consume=False, create=True):
+        await app.publish(job, "cancelled", key="ada", member_of="album")
+        site.run("UPDATE part SET locked_until = due")  # a lease that has expired
+        assert await app.job_set("album").cancel() == 1
+        await app.publish(job, "next", key="ada")
+    assert len(site.bodies("part")) == 2
+
+    async with app.open():
+        await until(lambda: not site.bodies("part"))
+    assert handled == ["next"]
+
+
+@backends("postgres lease")
+async def test_a_locked_table_of_other_members_keeps_no_worker_from_starting(site, monkeypatch):
+    monkeypatch.setattr(TIMING, "check_of_sets", 0.1)
+    app = app_on(site, OTHER)
+    app.handle(PART)(lambda _: None)
+    async with app.open(consume=False, create=True):
+        await app.publish(OTHER, 0, member_of="album")
+        await app.publish(PART, 0, member_of="album")
+
+    with site.connection() as connection:
+        connection.execute("LOCK TABLE other")
+        with trio.fail_after(PATIENCE):
+            async with app.open() as runtime:
+                await runtime.wait_for("part", acked=1, within=PATIENCE)
 
 
 @everywhere
