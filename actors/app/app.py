@@ -38,12 +38,12 @@ from actors.app.job_sets import check_one_store, store_of
 from actors.app.limiting import check_together, limits_of
 from actors.app.placement import Placement, PlacementForTest, PlacementInHarness
 from actors.app.service import Service
-from actors.app.signatures import BatchDecorator, Decorator, HandlerOptions, RuntimeOptions
+from actors.app.signatures import BatchDecorator, Decorator, RuntimeOptions
 from actors.app.unawaited import mark_as_async, must_be_awaited
 from actors.reporting.job_output import JobOutput
 from actors.runtime import Instrument, Runtime, follow_pauses, leave_out, unconsumed
 from actors.schedule import Schedule
-from actors.subscription import AnySubscription, BatchSubscription, Subscription
+from actors.subscription import AnySubscription, BatchSubscription, Middleware, Subscription
 from actors.supervision.pause_follower import PauseTable
 from actors.supervision.stored_delay_relay import relay_subscriptions
 from links.abc import Broker, Publisher
@@ -51,10 +51,13 @@ from links.errors import NotConnected
 from links.job import Job, set_roles
 from links.limit_store import LimitTables
 from links.runtime import call_under_trio, current_loop, resources_of, store_behind
+from settlement.breaker import Breaker
 from settlement.callables import sync_call_problem
-from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage
+from settlement.delivery import NO_HEADERS, Delivery, Destination, OutgoingMessage
 from settlement.failures import FailureRecord
+from settlement.limits import Limit
 from settlement.outcomes import Duration
+from settlement.policy import FailureAnswer, Policy
 from settlement.sets import check_publish
 
 if TYPE_CHECKING:
@@ -171,14 +174,30 @@ class App(Generic[S]):
     def __repr__(self) -> str:
         return f"<App on {self.broker.name}: {', '.join(self._jobs) or 'no jobs'}>"
 
+    # Both overloads spell out every option, because Jedi does not complete the keys of `Unpack[HandlerOptions]`.
     @overload
     def handle(
         self,
         job: Job[T],
         *,
-        serial_by: Callable[[Delivery[T]], Hashable] | None = ...,
+        concurrency: int = 1,
+        rate: float | None = None,
+        limited_by: Limit | Iterable[Limit] | None = None,
+        within: Duration | None = None,
+        max_attempts: int = 5,
+        on_error: FailureAnswer = ...,
+        failures: Mapping[type[Exception], FailureAnswer] = ...,
+        on_undecodable: FailureAnswer = ...,
+        dead_letter: str | Destination = ...,
         on_dead_letter: OnDeadLetter[T, S] | None = ...,
-        **options: Unpack[HandlerOptions],
+        record_failure: bool = True,
+        isolate_crashes: bool = True,
+        policy: Policy = ...,
+        breaker: Breaker | None = None,
+        lease: Duration | None = None,
+        stuck_after: Duration | None = 300.0,
+        middleware: Iterable[Middleware] = (),
+        serial_by: Callable[[Delivery[T]], Hashable] | None = None,
     ) -> Decorator[Delivery[T], S]: ...
     @overload
     def handle(
@@ -186,12 +205,27 @@ class App(Generic[S]):
         job: Job[T],
         *,
         size: int,
-        wait: Duration = ...,
-        isolate_failures: bool = ...,
+        wait: Duration = 0.01,
+        isolate_failures: bool = False,
+        concurrency: int = 1,
+        rate: float | None = None,
+        limited_by: Limit | Iterable[Limit] | None = None,
+        within: Duration | None = None,
+        max_attempts: int = 5,
+        on_error: FailureAnswer = ...,
+        failures: Mapping[type[Exception], FailureAnswer] = ...,
+        on_undecodable: FailureAnswer = ...,
+        dead_letter: str | Destination = ...,
         on_dead_letter: OnDeadLetter[T, S] | None = ...,
-        **options: Unpack[HandlerOptions],
+        record_failure: bool = True,
+        isolate_crashes: bool = True,
+        policy: Policy = ...,
+        breaker: Breaker | None = None,
+        lease: Duration | None = None,
+        stuck_after: Duration | None = 300.0,
+        middleware: Iterable[Middleware] = (),
     ) -> BatchDecorator[list[Delivery[T]], S]: ...
-    def handle(self, job: Job[Any], **options: Any) -> Any:
+    def handle(self, job: Job[Any], **options: Any) -> Any:  # noqa: D417 -- each option is described by its name
         """Return a decorator that makes a function the handler of a job, and leaves the function as it is.
 
         The handler takes a `Delivery`, and the value of the lifespan if it has a second parameter. It returns None or
@@ -201,17 +235,46 @@ class App(Generic[S]):
         Whatever the handler raises fails only its own delivery. The policy gets an exception such as `SystemExit` as
         the `__cause__` of a `RuntimeError`. A result that is not an outcome makes the message a dead letter at once.
 
+        A duration is a number of seconds or a `timedelta`. A *response* is an outcome, `FailFast()`, or a synchronous
+        function of the delivery and the exception that returns one of those.
+
         Args:
             job: The job.
-            **options: Those of `Subscription`, such as `concurrency` and `within`, or with `size` those of
-                `BatchSubscription`. Also those of `Policy`, such as `max_attempts`, either directly or as `policy=`;
-                the ones that you leave out keep their safe values, and only the direct `record_failure=False` turns
-                causes off. `on_dead_letter` runs as the handler does, and gets the value of the lifespan if it has a
-                third parameter. `lease` is how long a delivery stays reserved without a renewal, in seconds or as a
-                `timedelta`. It is 30 seconds by default on a queue table. On Pub/Sub it is the ack deadline, which is
-                60 seconds by default and can be 10 to 600 whole seconds. It does not limit how long a handler runs.
-                `limited_by` is a `Limit` or a list of them, of which one may have `per_key=True`, and only one of the
-                others a rate. They hold across all workers, whereas `concurrency` and `rate` apply to each.
+            concurrency: How many calls each worker runs at once. The default is 1.
+            rate: How many deliveries each worker starts per second, evenly spaced. By default there is no limit.
+            limited_by: A `Limit` or a list of them, which hold across all workers. One of them may have `per_key=True`,
+                and only one of the others a rate. By default there is none.
+            within: How long a call may take. It is then cancelled, and fails with `trio.TooSlowError`. By default there
+                is no limit.
+            max_attempts: How many attempts a message gets before it becomes a dead letter. The default is 5.
+            on_error: The response to an exception. The default is `Backoff()`, which retries after a growing delay.
+            failures: Responses by the exception's class, which take precedence over `on_error`. By default there are
+                none.
+            on_undecodable: The response to a message that does not fit the job's type. The default is `DeadLetter()`.
+            dead_letter: Where dead letters go: a name on the job's broker, or a publisher. The default is the table
+                `dead_<name>` in a database, and `<name>.dead` elsewhere.
+            on_dead_letter: A function of the delivery and its `FailureRecord`, which is called before a message becomes
+                a dead letter. It runs as the handler does, and gets the value of the lifespan if it has a third
+                parameter. The default is the app's.
+            record_failure: Whether dead letters keep their cause, which includes the exception's text. The default is
+                True, wherever the queue can store it.
+            isolate_crashes: Whether a message that keeps killing its worker becomes a dead letter. The default is True.
+            policy: A `Policy`, as another way to pass the options that it has. Those that it leaves out keep the
+                defaults above, and only the direct `record_failure=False` turns causes off.
+            breaker: A `Breaker` that stops the calls while a service that they need is down. By default there is none.
+            lease: How long a delivery stays reserved without a renewal. It does not limit how long a handler runs. The
+                default is 30 seconds on a queue table. On Pub/Sub it is the ack deadline, which is 60 seconds by
+                default and can be 10 to 600 whole seconds.
+            stuck_after: How long a call or a stall may last before it is reported, or None for no report. Nothing is
+                cancelled. The default is 300 seconds.
+            middleware: Async functions `(call_next, delivery)` that wrap the handler, outermost first. By default there
+                are none.
+            serial_by: A function that returns a delivery's key. A worker handles deliveries with equal keys one at a
+                time. By default there is none, and a batch handler cannot have one.
+            size: With this option, the handler takes a list of up to this many deliveries.
+            wait: How long a batch waits to fill after its first delivery. The default is 0.01 seconds.
+            isolate_failures: Whether the deliveries of a failed batch are handled again one by one, so that only those
+                that fail alone use an attempt. The default is False.
 
         Returns:
             The decorator.

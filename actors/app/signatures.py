@@ -43,7 +43,7 @@ class BatchDecorator(Protocol[D, S]):
 
 
 class HandlerOptions(TypedDict, total=False):
-    """The options that `Subscription` and `BatchSubscription` share, those of their `Policy`, a lease and limits."""
+    """The options of `App.handle` for both kinds of handler. Its overloads repeat them, and a test compares the two."""
 
     concurrency: int
     within: Duration | None

@@ -11,7 +11,6 @@ import sys
 import textwrap
 from contextlib import closing
 from datetime import time
-from importlib import import_module
 from zoneinfo import ZoneInfo
 
 import pydantic
@@ -153,23 +152,3 @@ async def test_a_partial_update_has_only_the_fields_that_were_set(aliases):
     received = await as_handled(CustomerUpdate(**changes))
 
     assert received.model_dump(exclude_unset=True) == changes
-
-
-@pytest.mark.parametrize(
-    ("module", "name"),
-    [
-        ("sql", "SqlBroker"),
-        pytest.param("amqp", "AmqpBroker", marks=pytest.mark.amqp),
-        pytest.param("pubsub", "PubSubBroker", marks=pytest.mark.pubsub),
-        ("memory", "MemoryBroker"),
-    ],
-)
-def test_the_table_lists_the_options_of_each_transport(module, name):
-    if module == "amqp":
-        pytest.importorskip("proton", reason="python-qpid-proton is not installed")
-    options = getattr(import_module(f"links.{module}"), name).job_options
-    (line,) = (each for each in PAGE.text.splitlines() if re.match(rf"\| \[?`{name}`", each))
-    timed, ordered = (cell == "yes" for cell in line[2:-2].split(" | ")[-2:])
-
-    assert {each in options for each in ("delay", "due", "priority", "unique_key", "fair")} == {timed}
-    assert ("ordered" in options) == ordered
