@@ -1,4 +1,4 @@
-"""Check every cell of the behaviour tables in docs/fault-lab.md against each broker.
+"""Check every cell of the behaviour tables in tests/amqp/README.md against each broker.
 
 tests/run --only amqp -- -k matrix                      # report the cells that differ
 UPDATE_MATRIX=1 tests/run --only amqp -- -k matrix      # rewrite the cells
@@ -36,7 +36,7 @@ from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
-PAGE: Final = Path(__file__).parents[2] / "docs" / "fault-lab.md"
+PAGE: Final = Path(__file__).with_name("README.md")
 MAX_DELIVERIES: Final = 25
 """More than any broker's default delivery limit."""
 ECHO_TIMEOUT: Final = 10.0
@@ -75,7 +75,7 @@ def compare(shape: str, measured: dict[str, str]) -> None:
             page.truncate()
             page.write("\n".join(lines))
             return
-    assert found == measured, f"docs/fault-lab.md, column {column}, differs; run with UPDATE_MATRIX=1 to rewrite it"
+    assert found == measured, f"{PAGE.name}, column {column}, differs; run with UPDATE_MATRIX=1 to rewrite it"
 
 
 # --- measuring

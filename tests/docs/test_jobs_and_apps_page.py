@@ -1,4 +1,4 @@
-"""The claims of docs/jobs-and-apps.md and docs/concepts.md about `App`. `test_guide` runs their programs."""
+"""The claims of docs/jobs-and-apps.md and docs/subscriptions.md about `App`. `test_guide` runs their programs."""
 
 import ast
 import inspect
@@ -61,15 +61,11 @@ def test_the_first_program_is_formatted_and_passes_strict_type_checks(checker, t
 
 @pytest.mark.sqlite
 @pytest.mark.servers
-def test_the_commands_test_create_and_run_the_first_program(tmp_path, monkeypatch):
-    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
+def test_the_commands_create_and_run_the_first_program(tmp_path):
     (tmp_path / "service.py").write_text(FIRST)
-    programs = {"pytest": ["-m", "pytest", "-ptrio"], "trio-settlement": ["-m", "actors.cli"]}
     lines = map(shlex.split, PAGE.blocks("sh")[0].splitlines())
-    test, create, run = ([*programs[program], *arguments] for program, *arguments in lines)
+    create, run = (["-m", "actors.cli", *arguments] for _program, *arguments in lines)
 
-    assert "1 passed" in succeed(tmp_path, *test)
     succeed(tmp_path, *create)
     with closing(sqlite3.connect(tmp_path / "jobs.db")) as connection, running(tmp_path, *run) as service:
         block_until(lambda: connection.execute("SELECT body FROM build_report").fetchall() == [(b'"sales"',)], service)
@@ -78,10 +74,10 @@ def test_the_commands_test_create_and_run_the_first_program(tmp_path, monkeypatc
 
 
 @pytest.mark.sqlite
-async def test_concepts_shows_the_subscription_that_an_app_builds(tmp_path, monkeypatch):
+async def test_the_plain_subscription_has_the_table_and_policy_of_an_app(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     names = {"__name__": __name__}
-    exec(Page("concepts").blocks("python")[0].replace("trio.run(main)", ""), names)  # noqa: S102 -- our own page
+    exec(Page("subscriptions").blocks("python")[0].replace("trio.run(main)", ""), names)  # noqa: S102 -- our own page
     shown, app = names["readings"], App(names["broker"])
     app.handle(Job("readings", int))(names["store"])
 

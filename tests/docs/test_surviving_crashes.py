@@ -29,7 +29,7 @@ def returning_its_app(program):
 
 
 def modules_of_pages():
-    ship, ship_all, *_ = Page("transactions").blocks("python")
+    _, ship, ship_all, *_ = Page("transactions").blocks("python")
     tracked, with_orm, *_ = Page("inbox").blocks("python")
     slices, exports, in_threads, on_asyncio, _ = Page("long-jobs").blocks("python")
     [pinging] = [block for block in Page("jobs-and-apps").blocks("python") if "give_up" in block]

@@ -25,7 +25,7 @@ def tables(dialect, tmp_path, request):
 @pytest.mark.postgres
 @pytest.mark.servers
 def test_example_commits_only_the_acknowledged_attempt(database, tmp_path):
-    assert PAGE.run(tmp_path, database) == "[('lamp', 2)]\n"
+    assert PAGE.run(tmp_path, database, block=1) == "[('lamp', 2)]\n"
 
 
 @pytest.mark.postgres

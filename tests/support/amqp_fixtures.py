@@ -51,7 +51,7 @@ class Reads(Enum):
 
 @attrs.frozen(kw_only=True)
 class BrokerTraits:
-    """The differences between brokers. Each is tested, and documented in docs/fault-lab.md."""
+    """The differences between brokers. Each is tested, and documented in tests/amqp/README.md."""
 
     counts: bool = True
     """The delivery-count increases after *modified* with delivery-failed, and after a lost connection."""

@@ -1,4 +1,4 @@
-"""The claims about JSON in docs/without-trio.md. `test_guide` runs the page's program."""
+"""The claims about JSON in docs/subscriptions.md and docs/jobs-and-apps.md."""
 
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -31,7 +31,7 @@ async def test_a_header_chooses_the_decoder():
 
     names = {each.__name__: each for each in (Subscription, from_json, Order, Refund, handle)}
     names["queue"] = broker.queue("events")
-    exec(Page("without-trio").blocks("py")[0].replace("\nSub", "\nshown = Sub"), names)  # noqa: S102 -- our own page
+    exec(Page("subscriptions").blocks("py")[0].replace("\nSub", "\nshown = Sub"), names)  # noqa: S102 -- our own page
 
     async with open_runtime(names["shown"]) as runtime:
         await broker.publisher("events").publish(to_json(Order("lamp")), {"type": b"order"})
