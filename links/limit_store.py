@@ -13,9 +13,16 @@ from settlement.shares import Answer, LimitUse, Request, State, renew, use_of
 
 
 class Renewal(NamedTuple):
-    """The answer to a renewal, and the time on trio's clock at which the limit's state was read."""
+    """The result of a renewal. The store has read its clock and the limit's state between two times on trio's clock.
+
+    Attributes:
+        answer: The shares.
+        asked_at: A time before that reading.
+        read_at: A time after it.
+    """
 
     answer: Answer
+    asked_at: float
     read_at: float
 
 
@@ -91,10 +98,12 @@ class LocalLimitStore(LimitStore):
         asked_at = trio.current_time()
         await trio.lowlevel.checkpoint()
         await self.broker.until_up()
-        request = request.delayed(trio.current_time() - asked_at)
-        state, answer = renew(limit, self._states.get(limit.name, State()), request, self._now())
+        before = trio.current_time()
+        now = self._now()
+        read_at = trio.current_time()
+        state, answer = renew(limit, self._states.get(limit.name, State()), request.delayed(read_at - asked_at), now)
         self._states[limit.name] = state
-        return Renewal(answer, trio.current_time())
+        return Renewal(answer, before, read_at)
 
     async def use(self) -> dict[str, LimitUse]:
         """Return how full each limit is, by name. Cancellation: no effect."""

@@ -1,8 +1,8 @@
 """Decides how many messages of one key may start, under a `Limit` with `per_key=True`.
 
 The lease is the slot, so a key's concurrency is the number of its leases. For its rate, a key has a stored *next time*,
-before which none of its messages starts. Each start moves that time on by one *step*, which is `1 / rate`. A slow-down
-moves it to the end of the slow-down.
+before which none of its messages starts. Each start moves that time on by one *step*, which is about `1 / rate`. A
+slow-down moves it to the end of the slow-down.
 """
 
 from __future__ import annotations
@@ -12,27 +12,28 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple, TypeVar
 
 from settlement.limits import Limit
+from settlement.spacing import turns_per_second
 
 K = TypeVar("K")
 
 _SHORTEST_TURN: Final = 0.01
 """The seconds of a high rate whose messages may start together, because each claim takes a round trip."""
 _MOST_CATCH_UP: Final = 0.05
-_SHORTEST_GRACE: Final = 0.05
+_SHORTEST_GRACE: Final = 0.06
 _GRACE_WITHOUT_RATE: Final = 0.5
 
 
 class Pace(NamedTuple):
     """What a rate means for the claims of one key. Use `pace_of` to get one.
 
-    `catch_up` and `grace` together stay below one step wherever the rate allows. No second then has more starts than
-    the rate plus one.
+    `catch_up` and `grace` together stay below the tolerance of `settlement.spacing`, by more than the steps that a
+    burst takes early. No second then has more starts than the rate plus one.
 
     Attributes:
         step: The seconds by which each start moves the key's next time. It is 0 without a rate.
         burst: The most messages that start at one next time. It is 1 for rates up to 100.
         catch_up: The seconds of unused rate that are carried over. Timers fire late, which would lower the rate.
-        grace: For how many seconds after its claim a message may start. After that, it has missed its turn.
+        grace: For how many seconds after its claim was sent a message may start. After that, it has missed its turn.
     """
 
     step: float
@@ -49,7 +50,7 @@ def pace_of(limit: Limit) -> Pace:
     """Return what a limit's rate, or the lack of one, means for the claims of one key."""
     if limit.rate is None:
         return Pace(step=0.0, burst=math.inf, catch_up=0.0, grace=_GRACE_WITHOUT_RATE)
-    step = 1 / limit.rate
+    step = 1 / turns_per_second(limit.rate)
     burst = math.ceil(limit.rate * _SHORTEST_TURN)
     catch_up = min(burst * step / 4, _MOST_CATCH_UP)
     return Pace(step, burst, catch_up, grace=max(step / 2, _SHORTEST_GRACE))

@@ -29,8 +29,14 @@ class Limit:
 
     A call in a thread keeps its slot until the thread ends, even after `within`.
 
-    With `per_key`, there are two exceptions to the rate. A message that is past its retry limit after a crash may start
-    later than its turn. Under `isolate_failures`, the messages of a failed batch are tried again without further turns.
+    A worker gives up a turn of the rate that it is too late for, even if only the database's answer was late. It cannot
+    notice a stall between its last check and the handler's code, which can move a start into a second that is full. So
+    that a slow database stops nothing, it accepts a delay that eight answers in a row have had, and the fourth late
+    claim of one message.
+
+    With `per_key`, there are two more exceptions to the rate. A message that is past its retry limit after a crash may
+    start later than its turn. Under `isolate_failures`, the messages of a failed batch are tried again without further
+    turns.
 
     Raises:
         ValueError: The name or a number is invalid, or neither `concurrency` nor `rate` is given.
@@ -41,8 +47,7 @@ class Limit:
         concurrency: The most handler calls that run at once, or None. With `per_key`, each message of a batch counts.
         rate: The most messages that start in a second, evenly spaced, or None. For 30 a minute, pass `30 / 60`.
             A batch starts together, and delays the next by its size. Starts can be late, so a second can have one more
-            than the rate, or above ten a second up to 7% more than that. With `per_key`, a claim that the database
-            answers late can add another.
+            than the rate. To keep to that, up to 9% of a rate above ten is left unused.
         per_key: If False, all the jobs that name the limit share it. If True, it belongs to one job with `fair=True`,
             and applies to each `key` of that job's messages separately.
     """

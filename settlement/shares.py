@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple
 import attrs
 
 from settlement.limits import Limit
+from settlement.spacing import tolerance_of, turns_per_second
 
 TICK: Final = 0.25
 """The time between two renewals by a process that needs turns, or is waiting for slots."""
@@ -39,6 +40,8 @@ EXPIRY: Final = 30.0
 QUANTUM: Final = 2.0
 """How long a holder stays at the front of the line, if there are more holders than slots."""
 _SHORTEST_GRACE: Final = 0.025
+_USABLE_TOLERANCE: Final = 0.7
+"""The part of a rate's tolerance in which a turn may be taken. The rest is for the way to the handler's first line."""
 _LEFT_UNUSED: Final = 0.05
 """For how long the others must have left the rate unused before a holder that yields to them gets a turn anyway."""
 
@@ -102,7 +105,7 @@ class State:
 
     def matters_until(self, limit: Limit) -> float:
         """Return the time from which an empty state would do as well as this one."""
-        next_turn = 0.0 if limit.rate is None else self.next_turn(limit.rate)
+        next_turn = 0.0 if limit.rate is None else self.next_turn(turns_per_second(limit.rate))
         return max(self.slow_until, next_turn, *(holder.expires for holder in self.holders.values()))
 
 
@@ -201,12 +204,14 @@ def holder_name(process: str, job: str) -> str:
     return f"{process}/{job}"
 
 
-def grace_of(rate: float) -> float:
-    """Return how late a turn may be used.
+def grace_of(rate: float, lateness: float) -> float:
+    """Return for how long a turn may be used, if the answer that has granted it may be `lateness` seconds late.
 
-    Where timers allow, that is less than the time between two turns, so that no second has more than `rate` + 1 starts.
+    That is negative if the turn must not be used at all. Where timers allow, it is less than the time between two
+    turns, so that starts stay evenly spaced.
     """
-    return max(0.7 / rate, _SHORTEST_GRACE)
+    for_even_spacing = max(_USABLE_TOLERANCE / rate, _SHORTEST_GRACE)
+    return min(for_even_spacing, _USABLE_TOLERANCE * tolerance_of(rate) - lateness)
 
 
 def renew(limit: Limit, stored: State, request: Request, now: float) -> tuple[State, Answer]:
@@ -224,7 +229,7 @@ def renew(limit: Limit, stored: State, request: Request, now: float) -> tuple[St
         for name in sorted(slots, key=lambda name: live[name].had_turn_at):
             grants[name] = Grant(slots[name])
             if limit.rate is not None and live[name].next_call:
-                run = _give_turns(limit.rate, state, live, name, request=request, now=now)
+                run = _give_turns(turns_per_second(limit.rate), state, live, name, request=request, now=now)
                 grants[name] = Grant(slots[name], *run)
 
     is_contested = limit.concurrency is not None and any(each.wanted > each.held for each in state.holders.values())

@@ -13,6 +13,7 @@ import attrs
 
 from settlement.limits import Limit
 from settlement.shares import HORIZON, Grant, Wish, grace_of
+from settlement.spacing import turns_per_second
 
 __all__ = ["Demand", "Share"]
 
@@ -39,10 +40,11 @@ class Demand(NamedTuple):
 
 @attrs.define
 class _Run:
-    """The turns that are left of a run. The first is at `start`."""
+    """The turns that are left of a run. The first is at `start`, and each may be used for `grace` seconds."""
 
     start: float
     messages: int
+    grace: float
 
 
 class Share:
@@ -78,8 +80,7 @@ class Share:
         self._got_slots = True
         """Whether the latest wish for slots was met, so that asking for more at once is worth a renewal."""
 
-        self._step = 0.0 if limit.rate is None else 1 / limit.rate
-        self._grace = math.inf if limit.rate is None else grace_of(limit.rate)
+        self._step = 0.0 if limit.rate is None else 1 / turns_per_second(limit.rate)
         self._runs: deque[_Run] = deque()
         self._got_turns = True
         """Whether the latest wish for turns was met."""
@@ -115,7 +116,7 @@ class Share:
         return messages
 
     def _drop_lapsed(self, now: float) -> None:
-        while self._runs and (late := now - self._grace - self._runs[0].start) > 0:
+        while self._runs and (late := now - self._runs[0].grace - self._runs[0].start) > 0:
             self._has_lapsed = True
             self._advance(math.ceil(late / self._step))
 
@@ -253,8 +254,8 @@ class Share:
             return math.ceil(messages / self._size) * self._size
         return messages
 
-    def granted(self, grant: Grant, read_at: float, *, is_contested: bool, is_slowed: bool) -> None:
-        """Take the answer to the latest wish."""
+    def granted(self, grant: Grant, read_at: float, lateness: float, *, is_contested: bool, is_slowed: bool) -> None:
+        """Take the answer to the latest wish. The store may have decided it `lateness` seconds before `read_at`."""
         wish = self._wish
         self.is_stored = bool(wish.in_use or wish.slots)
         self._is_contested = is_contested
@@ -265,9 +266,11 @@ class Share:
             self._held = max(grant.slots, wish.in_use)
         self._got_slots = grant.slots >= wish.slots
         self._got_turns = grant.messages >= wish.messages
-        self._valid_until = read_at + FRESH
-        if grant.messages:
-            self._runs.append(_Run(read_at + grant.delay, grant.messages))
+        self._valid_until = read_at - lateness + FRESH
+        if grant.messages and self.limit.rate is not None:
+            grace = grace_of(self.limit.rate, lateness)
+            if grace > 0:
+                self._runs.append(_Run(read_at + grant.delay, grant.messages, grace))
             self._is_latest_run_unused = True
         if is_slowed:
             self.stop()

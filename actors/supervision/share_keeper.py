@@ -31,6 +31,7 @@ from links.limit_store import LimitStore, Renewal
 from links.runtime import connection_of
 from settlement.limits import Limit
 from settlement.shares import EXPIRY, TICK, Grant, Request, holder_name
+from settlement.spacing import AnswerTimes
 
 __all__ = ["ShareKeeper", "StoreCheck", "keepers_of"]
 
@@ -88,6 +89,7 @@ class ShareKeeper:
         """When the latest renewal began."""
         self._lead = 0.0
         """The longest that an answer has recently taken, from the reading of the limit's state."""
+        self._answers = AnswerTimes()
         self._unwritten_until = -math.inf
         """The end of the longest slow-down that this process has yet to store."""
         self._is_failing = False
@@ -172,14 +174,15 @@ class ShareKeeper:
         self._apply(renewal)
 
     def _apply(self, renewal: Renewal) -> None:
-        answer, read_at = renewal
+        answer, asked_at, read_at = renewal
+        lateness = self._answers.lateness_of(read_at - asked_at)
         now = trio.current_time()
         self._lead = min(max(now - read_at, self._lead * _LEAD_DECAY), FRESH)
         is_slowed = answer.slow_down > 0 or self._unwritten_until > now
         for holder, (_, share) in self._holders.items():
             grant = answer.grants.get(holder, Grant())
-            share.granted(grant, read_at, is_contested=answer.is_contested, is_slowed=is_slowed)
-        if now - read_at >= FRESH and any(grant.slots for grant in answer.grants.values()):
+            share.granted(grant, read_at, lateness, is_contested=answer.is_contested, is_slowed=is_slowed)
+        if now - read_at + lateness >= FRESH and any(grant.slots for grant in answer.grants.values()):
             self._degrade(self._too_slow(FRESH))
         else:
             self._is_failing = False

@@ -2,7 +2,9 @@
 
 import asyncio
 import contextvars
+import itertools
 import logging
+import random
 import threading
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -167,8 +169,61 @@ async def test_a_rate_is_kept_and_used(rate, workers, options, autojump_clock):
     fleet.handle(A, Limit("vendor", rate=rate), **options)
     fleet.fill(A, 10 * rate)
     await fleet.run(6)
-    assert fleet.most_in_a_second() <= rate + max(1, 0.025 * rate)
+    assert fleet.most_in_a_second() <= rate + 1
     assert len(fleet.starts) >= 0.85 * 6 * rate
+
+
+@pytest.mark.parametrize("rate", [10, 50, 200])
+async def test_workers_that_stall_keep_to_a_rate(rate, autojump_clock):
+    chance = random.Random(1)  # noqa: S311 -- not cryptography
+    fleet = Fleet()
+    times = []
+
+    async def handle(_):
+        # No check can notice the first stall, so only a short one is allowed for. The second makes later turns late.
+        if chance.random() < 1 / rate:
+            autojump_clock.jump(0.029)
+        times.append(fleet.now)
+        if chance.random() < 1 / rate:
+            autojump_clock.jump(chance.uniform(0.02, 0.2))
+
+    for app in fleet.apps:
+        app.handle(A, concurrency=8, limited_by=Limit("vendor", rate=rate))(handle)
+    fleet.fill(A, 6 * rate)
+    await fleet.run(6)
+    assert rate * 0.85 <= fleet.most_in_a_second(times) <= rate + 1
+
+
+def delay_answers(monkeypatch, delays):
+    """Make the store's answers arrive after one of `delays` each, counted from the moment at which it has decided."""
+    original = LocalLimitStore.renew
+
+    async def renew(store, limit, request):
+        renewal = await original(store, limit, request)
+        await trio.sleep(next(delays))
+        return renewal._replace(read_at=trio.current_time())
+
+    monkeypatch.setattr(LocalLimitStore, "renew", renew)
+
+
+@pytest.mark.parametrize("delay", [0.04, 0.2])
+async def test_a_late_answer_puts_no_turns_among_those_of_other_workers(delay, monkeypatch, autojump_clock):
+    delay_answers(monkeypatch, (delay if number % 20 == 7 else 0 for number in itertools.count()))
+    fleet = Fleet()
+    fleet.handle(A, Limit("vendor", rate=50))
+    fleet.fill(A, 300)
+    await fleet.run(6)
+    assert 0.85 * 50 <= fleet.most_in_a_second() <= 51
+
+
+async def test_workers_that_are_far_from_the_store_use_a_rate(monkeypatch, autojump_clock):
+    delay_answers(monkeypatch, itertools.repeat(0.15))
+    fleet = Fleet()
+    fleet.handle(A, Limit("vendor", rate=50))
+    fleet.fill(A, 400)
+    await fleet.run(8)
+    assert fleet.most_in_a_second() <= 51
+    assert len(fleet.times(after=4)) >= 0.85 * 4 * 50
 
 
 async def test_a_rate_counts_the_messages_of_a_batch_and_concurrency_its_calls(autojump_clock):

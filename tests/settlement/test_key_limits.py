@@ -9,6 +9,7 @@ import pytest
 
 from settlement.key_limits import Allowance, KeyUse, allowance, divide, pace_of
 from settlement.limits import Limit
+from settlement.spacing import turns_per_second
 
 RATES = [1 / 60, 0.5, 1, 2.5, 3, 5, 7, 9.9, 10]
 HIGH_RATES = [20, 100, 101, 250, 1000]
@@ -72,7 +73,7 @@ def claims(rate: float, rng: Random, delays: list[float]) -> list[float]:
     stored = 0.0
     now = 0.0
     times: list[float] = []
-    while len(times) < 300:
+    while len(times) < max(300, 3 * rate):
         now = max(now, stored) + rng.choice(delays)
         times += [now] * int(pace.burst)
         stored = pace.next_time(stored, now, int(pace.burst))
@@ -84,7 +85,7 @@ def most_in_a_second(starts: list[float]) -> int:
     return max(bisect_left(starts, start + 1 - 1e-9) - index for index, start in enumerate(starts))
 
 
-@pytest.mark.parametrize("rate", RATES)
+@pytest.mark.parametrize("rate", [*RATES, *HIGH_RATES])
 def test_no_second_has_more_than_the_rate_plus_one_although_starts_are_late(rate: float) -> None:
     pace = pace_of(Limit("l", rate=rate, per_key=True))
     for seed in range(10):
@@ -99,7 +100,8 @@ def test_timers_that_are_a_little_late_neither_lower_nor_raise_the_rate(rate: fl
     pace = pace_of(Limit("l", rate=rate, per_key=True))
     rng = Random(0)  # noqa: S311
     claimed = claims(rate, rng, [0.0, pace.catch_up / 2, pace.catch_up])
-    expected = (len(claimed) - pace.burst) / rate
+    expected = (len(claimed) - pace.burst) / turns_per_second(rate)
+    assert 0.9 * rate < turns_per_second(rate) <= rate
     assert claimed[-1] == pytest.approx(expected, abs=pace.catch_up * 1.001)
 
 

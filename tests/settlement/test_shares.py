@@ -138,7 +138,7 @@ def test_turns_are_spaced_used_and_shared(seed):
 
 @pytest.mark.parametrize("rate", [0.01, 1, 20])
 def test_a_late_start_still_precedes_the_next_turn(rate):
-    assert grace_of(rate) < 1 / rate
+    assert grace_of(rate, 0) < 1 / rate
 
 
 def test_an_unused_turn_goes_to_the_next_holder():

@@ -125,6 +125,7 @@ class LimitRows(OwnTable):
         if lock:  # This has a statement of its own, because the clock stands still while one waits.
             await session.execute(f"SELECT 1 FROM {schema.sql} WHERE {_is_named(schema)}{lock}", named)
         query = f"SELECT {unix_time}, {version}, {state} FROM {schema.sql} WHERE {_is_named(schema)}"
+        asked_at = asked.clock()
         (found,) = await session.pipeline((query, named))
         if found.rows:
             now, old_version, text = found.rows[0]
@@ -148,7 +149,7 @@ class LimitRows(OwnTable):
             update = f"UPDATE {schema.sql} SET {changes} WHERE {_is_named(schema)} AND {version} = %(old)s"
             (result,) = await session.pipeline((update, {**values, "old": old_version}))
             is_written = result.rowcount > 0
-        return Renewal(answer, read_at) if is_written else None
+        return Renewal(answer, asked_at, read_at) if is_written else None
 
     def _decoded(self, limit: str, version: int, text: Any) -> State:
         try:

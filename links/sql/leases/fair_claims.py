@@ -35,6 +35,8 @@ _AFTER_BUSY_KEY: Final = 0.01
 _LATE_SHARE: Final = 0.02
 """The share of a rate's step by which a claim follows a key's next time, so that other keys' times can share it."""
 _MOST_LATE: Final = 0.5
+_GRACE_FOR_SEARCH: Final = 0.25
+"""The share of its rows' grace after which a claim stops looking for more, and leaves that to the next claim."""
 
 
 class FairClaim(KeyedClaim[FairTurns]):
@@ -45,6 +47,8 @@ class FairClaim(KeyedClaim[FairTurns]):
         self._has_read_keys = False
         self._keys_have_more = False
         """Whether a key has given all the rows that were asked of it, and may be allowed more now."""
+        self.asked_at: dict[Any, float] = {}
+        """Under a limit, by id, when the statement that has leased a key's row was sent. The earliest is first."""
 
     @property
     def _limit(self) -> KeyLimitStatements | None:
@@ -82,6 +86,16 @@ class FairClaim(KeyedClaim[FairTurns]):
         if claimed is not None:
             self.search.add(self._note(wanted, claimed, started))
         return Settled(changed, claim_ended=not self.search.has_room)
+
+    def reset(self) -> None:
+        super().reset()
+        self.asked_at = {}
+
+    def _must_deliver(self) -> bool:
+        if not self.asked_at or self._limit is None:
+            return False
+        earliest = next(iter(self.asked_at.values()))
+        return time.monotonic() - earliest > self._limit.pace.grace * _GRACE_FOR_SEARCH
 
     def found_empty(self) -> None:
         super().found_empty()
@@ -141,7 +155,10 @@ class FairClaim(KeyedClaim[FairTurns]):
         for key in claimed.busy:
             turns.expect(key, time.monotonic() + _AFTER_BUSY_KEY)
 
-        step = 0.0 if self._limit is None else self._limit.pace.step
+        step = 0.0
+        if self._limit is not None:
+            step = self._limit.pace.step
+            self.asked_at |= {row.id: started for row in claimed.rows}
         for key, count in Counter(row.key for row in claimed.rows).items():
             if step:
                 turns.expect(key, started + count * step)

@@ -87,6 +87,10 @@ class KeyedClaim(Claim, Generic[T]):
         """Return the (key, head id) rows of a query, with None as the head of each key that a limit makes wait."""
         return found
 
+    def _must_deliver(self) -> bool:
+        """Return whether the rows that have been leased cannot wait for more."""
+        return False
+
     async def _built_in(self, session: Session) -> None:
         if self._is_empty:  # a search would write nothing, so it would show nothing about the table
             return
@@ -177,10 +181,13 @@ class KeyedClaim(Claim, Generic[T]):
         turns.page_read(page, after, self.search.rest.excludes, started, time.monotonic())
 
     async def _serve(self, session: Session) -> bool:
-        """Lease the rows whose turn it is, and return whether there is room for more."""
+        """Lease the rows whose turn it is, and return whether there is room and time for more."""
         turns = self._turns
         search = self.search
         while search.has_room:
+            if self._must_deliver():
+                self._again_in = 0.0
+                return False
             if turns.in_line:
                 await self._serve_line(session)
             elif turns.has_keyless:

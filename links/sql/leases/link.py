@@ -33,6 +33,7 @@ from links.sql.leases.fair_claims import FairClaim
 from links.sql.leases.fair_turns import FairTurns
 from links.sql.leases.key_turns import KeyTurns
 from links.sql.leases.keyed_claims import KeyedClaim, PageAhead
+from links.sql.leases.late_claims import LateClaims
 from links.sql.leases.lost_claims import LostClaims
 from links.sql.leases.ordered_claims import OrderedClaim
 from links.sql.leases.ordered_turns import OrderedTurns
@@ -48,7 +49,6 @@ from links.sql.model.codec import any_large, total_size
 from links.sql.model.session import is_read_only
 from links.sql.model.statements import QueueSpec
 from links.sql.model.timing import TIMING
-from settlement.key_limits import pace_of
 from settlement.limits import Limit
 from settlement.sql import Finish
 
@@ -106,6 +106,7 @@ class LeaseLink(SqlLink[R]):
         self._lost_claims = LostClaims(store, submissions, rows, context.schedule.wake)
         self.settle_alone = rows.with_transactions
         self._turns = _new_turns(context.spec)
+        self._late_claims = LateClaims()
         self._followed: set[Any] = set()
         """The ids of the rows being settled whose keys need no search, because their next rows have been claimed."""
         self._ahead: list[Received[R]] = []
@@ -336,8 +337,8 @@ class LeaseLink(SqlLink[R]):
             self._store.claim_sizes.received(len(found), total_size(found.values()))
             if self._turns is not None:
                 self._turns.served({row.id: (row.key, row_of(found[row.id])) for row in rows if row.key is not None})
-            if self.context.spec.key_limit is not None:
-                self._note_limited(self.context.spec.key_limit.limit, found.values())
+            if self.context.spec.key_limit is not None and isinstance(claim, FairClaim):
+                self._note_limited(self.context.spec.key_limit.limit, claim, found.values())
 
         successors = claim.search.request.successors
         if not successors:  # The next rows of a few keys show nothing about the other keys.
@@ -368,12 +369,12 @@ class LeaseLink(SqlLink[R]):
             page = PageAhead(claim, turns, rows)
             submissions.executor.submit(submissions.new(page, submissions.lane, lambda _: None))
 
-    def _note_limited(self, limit: Limit, claimed: Iterable[Received[R]]) -> None:
+    def _note_limited(self, limit: Limit, claim: FairClaim, claimed: Iterable[Received[R]]) -> None:
         """Tell the runtime how soon rows that were claimed under a limit must start, and warn of any without a key."""
-        start_by = trio.current_time() + pace_of(limit).grace
+        deadlines = self._late_claims.deadlines(limit, claim.asked_at)
         for received in claimed:
             if received.delivery.key is not None:
-                received.start_by = start_by
+                received.start_by = deadlines[received.token.id]
             elif self.context.first_warning("no key"):
                 self._store.queue.warn(
                     "%s: delivery %s has no key, so limit %r does not apply to it; publish it with key=. This is not "

@@ -1,5 +1,6 @@
 """`Limit(per_key=True)` on every database."""
 
+import json
 import random
 import time
 from collections import Counter, defaultdict
@@ -202,6 +203,64 @@ async def test_a_message_that_misses_its_turn_keeps_its_place_and_needs_no_poll(
 
     assert missed.released == texts
     assert missed.started == [(text, 1) for text in texts]
+
+
+def delay_claims(monkeypatch, is_late):
+    """Make the claims whose rows `is_late` accepts seem to have taken an hour. Return the list of released messages."""
+    released = []
+    note = FairClaim._note
+    give_back = LeaseLink.give_back
+
+    def noting(claim, wanted, claimed, started):
+        return note(claim, wanted, claimed, started - NEVER * bool(claimed.rows and is_late(claimed.rows)))
+
+    async def recording(link, unsettled):
+        released.extend(json.loads(each.delivery.body) for each in unsettled)
+        await give_back(link, unsettled)
+
+    monkeypatch.setattr(FairClaim, "_note", noting)
+    monkeypatch.setattr(LeaseLink, "give_back", recording)
+    return released
+
+
+@everywhere
+async def test_a_message_whose_claim_is_answered_late_gives_up_its_turn(site, monkeypatch):
+    await publish(site, "a/0")
+    released = delay_claims(monkeypatch, lambda _: not released)
+    attempts = []
+    limit = Limit("tenant", rate=10, per_key=True)
+    worker = Worker(site, limit, poll_interval=NEVER, outcome=lambda delivery: attempts.append(delivery.attempt))
+
+    async with worker.app.open(create=True):
+        await until(lambda: attempts)
+
+    assert released[:1] == ["a/0"]
+    assert attempts == [1]
+
+
+@backends("sqlite lease", long=())
+async def test_a_message_whose_claims_are_all_late_starts_among_others_that_are_quick(site, monkeypatch):
+    await publish(site, "large/0", "small/0")
+    delay_claims(monkeypatch, lambda rows: rows[0].key == "large")
+    worker = Worker(
+        site, Limit("tenant", rate=50, per_key=True), concurrency=1, outcome=lambda _: RetryAfter(0.001, counted=False)
+    )
+
+    async with worker.app.open(create=True):
+        await until(lambda: "large/0" in worker.started)
+
+
+@everywhere
+@pytest.mark.usefixtures("only_one_lap")
+async def test_a_claim_whose_rows_must_start_leaves_the_rest_of_its_search_to_the_next(site, monkeypatch):
+    await publish(site, "a/0", "z/0")
+    await add_keys_that_wait(site, 20)
+    monkeypatch.setattr("links.sql.leases.fair_claims._GRACE_FOR_SEARCH", 0)
+
+    async with limited_link(site, ONE) as link:
+        claims = [await link.receive(5), await link.receive(5)]
+
+    assert [[each.delivery.key for each in claim] for claim in claims] == [["a"], ["z"]]
 
 
 @everywhere

@@ -13,6 +13,7 @@ from links.errors import LinkRefused
 from links.memory import MemoryBroker
 from links.runtime import store_behind
 from links.sql import SqlBroker
+from links.sql.admin import limit_rows
 from links.sql.leases.link import LeaseLink
 from settlement import RetryAfter
 from settlement.shares import LimitUse, Request, Wish
@@ -84,6 +85,25 @@ async def test_of_simultaneous_renewals_none_is_lost(site, has_lost_often, monke
         for process in range(3):
             nursery.start_soon(renew, process)
     assert (await use_of(site)).held == 15
+
+
+@everywhere
+async def test_the_time_of_a_renewals_reading_lies_between_the_two_that_it_reports(site, monkeypatch):
+    broker = site.broker()
+    await broker.create(broker.limits())
+    clock = trio.lowlevel.current_clock()
+    read_at = []
+    decoded = limit_rows.LimitRows._decoded
+    monkeypatch.setattr(
+        limit_rows.LimitRows, "_decoded", lambda *args: read_at.append(clock.current_time()) or decoded(*args)
+    )
+    store = store_behind(broker.limits())
+
+    async with broker.connect():
+        await store.renew(VENDOR, Request({}))
+        renewal = await store.renew(VENDOR, Request({}))
+
+    assert renewal.asked_at < read_at[-1] < renewal.read_at
 
 
 @everywhere
