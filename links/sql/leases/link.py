@@ -391,6 +391,8 @@ class LeaseLink(SqlLink[R]):
         successors = False
         if turns is None:
             worthwhile = self._backlog
+        elif self.context.connections.dialect.single_writer and self._backlog and not turns.is_idle:
+            worthwhile = True  # The claim follows the settlement, and shares its commit.
         elif not (store.claims_keys_ahead or isinstance(turns, FairTurns)):  # A fair key's next turn spares a search.
             worthwhile = False
         elif turns.in_line or self._submissions.of(PageAhead):  # The page is read before the settlement runs.

@@ -26,6 +26,8 @@ class OrderedClaim(KeyedClaim[OrderedTurns]):
     async def run_with_settlement(
         self, session: Session, actions: Sequence[SettlementAction], tokens: Sequence[Token]
     ) -> Settled | None:
+        if not self.store.claims_keys_ahead:
+            return None  # The claim runs after the settlement.
         request = self.search.rest
         if request.successors:
             return await super().run_with_settlement(session, actions, tokens)

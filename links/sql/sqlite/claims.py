@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -79,32 +79,49 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
     ) -> HeadsClaimed:
         ids = [*islice(heads, request.limit)]
         async with session.atomic():
-            found = await session.execute(self.queue.statements.claim_heads, {"group": self.queue.group, "ids": ids})
-            return HeadsClaimed(await self._take(session, found.rows), ids)
+            sql = self.queue.statements.claim_heads
+            found = session.read_many(sql, {"group": self.queue.group}, ("ids",), [*zip(ids)])
+            return HeadsClaimed(await self._take(session, [*chain.from_iterable(found)]), ids)
 
     async def claim_keys(self, session: SqliteSession, wanted: Mapping[Any, int], request: ClaimRequest) -> KeysClaimed:
         limit: KeyLimitStatements | None = self.queue.statements.key_limit
-        found: dict[Any, Any] = {}
         async with session.atomic():
-            for key, count in wanted.items():
-                of_key: list[Any] = []
-                for sql, most in await self._reads_of_key(session, key, count):
-                    of_key += await self._select(session, sql, request._replace(limit=most), key=key)
-                found.update((row[0], row) for row in of_key[:count])  # Two spellings of a key find the same rows.
-            rows = await self._take(session, [*found.values()])
+            if limit is None:
+                found = await self._ready_rows(session, wanted, request)
+            else:
+                found = await self._allowed_rows(session, limit, wanted, request)
+            by_id = {row[0]: row for row in found}  # Two spellings of a key find the same rows.
+            rows = await self._take(session, [*by_id.values()])
             if limit is not None:
                 await session.pipeline(*limit.turns_taken(row.key for row in rows))
         return KeysClaimed(rows)
 
-    async def _reads_of_key(self, session: SqliteSession, key: Any, wanted: int) -> list[tuple[str, int]]:
-        """Return the queries for the rows of a key that may be claimed, each with the most rows to take from it."""
+    async def _ready_rows(self, session: SqliteSession, wanted: Mapping[Any, int], request: ClaimRequest) -> list[Any]:
+        """Read the `wanted` number of claimable rows of each key."""
+        sql = self.queue.statements.claim_ready
+        by_key = session.read_many(sql, {"group": self.queue.group}, ("key", "limit"), [*wanted.items()])
+        found: list[Any] = []
+        for (key, count), rows in zip(wanted.items(), by_key, strict=True):
+            if any(request.excludes(row[0]) for row in rows):
+                found += await self._select(session, sql, request._replace(limit=count), key=key)
+            else:
+                found += rows
+        return found
+
+    async def _allowed_rows(
+        self, session: SqliteSession, limit: KeyLimitStatements, wanted: Mapping[Any, int], request: ClaimRequest
+    ) -> list[Any]:
+        """Read as many of each key's `wanted` rows as its limit allows."""
         statements = self.queue.statements
-        limit: KeyLimitStatements | None = statements.key_limit
-        if limit is None:
-            return [(statements.claim_ready, wanted)]
-        allowed = limit.allowance(await session.pipeline(*limit.use_of([key])), wanted)
-        reads = [(statements.claim_expired, allowed.expired), (statements.claim_fresh, allowed.fresh)]
-        return [(sql, most) for sql, most in reads if most]
+        found: list[Any] = []
+        for key, count in wanted.items():
+            allowed = limit.allowance(await session.pipeline(*limit.use_of([key])), count)
+            of_key: list[Any] = []
+            for sql, most in ((statements.claim_expired, allowed.expired), (statements.claim_fresh, allowed.fresh)):
+                if most:
+                    of_key += await self._select(session, sql, request._replace(limit=most), key=key)
+            found += of_key[:count]
+        return found
 
     async def _take(self, session: SqliteSession, found: Sequence[Any]) -> list[ClaimedRow]:
         """Lease rows that the open transaction has read."""

@@ -10,7 +10,7 @@ import re
 import sqlite3
 import stat
 import threading
-from collections.abc import Awaitable, Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import lru_cache
 from itertools import chain, islice
@@ -104,6 +104,16 @@ def _bind(sql: str, parameters: Parameters) -> tuple[str, dict[str, Any]]:
     for name, codec in clocks:
         bound[name] = codec.current()
     return text, bound
+
+
+def _bind_many(
+    sql: str, common: Parameters, names: Sequence[str], rows: Sequence[tuple[Any, ...]]
+) -> tuple[str, Iterable[Sequence[Any]]]:
+    """Return a statement with `?` placeholders, and its values for each row of values for `names`."""
+    _, shared = _bind(sql, common)
+    text, arrange = _positional(sql, (*shared, *names))
+    prefix = tuple(shared.values())
+    return text, map(arrange, map(prefix.__add__, rows))
 
 
 class _Replay(Exception):
@@ -269,15 +279,26 @@ class SqliteSession(Session):
             raise self._translate(error) from error
         return Result(rows, len(rows), [name for name, *_ in cursor.description] if describe else ())
 
+    def read_many(
+        self, sql: str, common: Parameters, names: Sequence[str], rows: Sequence[tuple[Any, ...]]
+    ) -> list[Sequence[Any]]:
+        """In the open transaction, run a query for each row of values for `names`. Returns the rows that each finds."""
+        if BadText in map(type, chain.from_iterable(rows)):
+            return [self._run(sql, {**common, **dict(zip(names, row, strict=True))}).rows for row in rows]
+        text, values = _bind_many(sql, common, names, rows)
+        try:
+            cursor = self.connection.cursor()
+            return [cursor.execute(text, each).fetchall() for each in values]
+        except _ERRORS as error:
+            raise self._translate(error) from error
+
     def write_many(self, sql: str, common: Parameters, names: Sequence[str], rows: Sequence[tuple[Any, ...]]) -> int:
         """In the open transaction, run a statement for each row of values for `names`. Returns the rows affected."""
         if BadText in map(type, chain.from_iterable(rows)):
             return sum(self._run(sql, {**common, **dict(zip(names, row, strict=True))}).rowcount for row in rows)
-        _, shared = _bind(sql, common)
-        text, arrange = _positional(sql, (*shared, *names))
-        prefix = tuple(shared.values())
+        text, values = _bind_many(sql, common, names, rows)
         try:
-            return self.connection.executemany(text, map(arrange, map(prefix.__add__, rows))).rowcount
+            return self.connection.executemany(text, values).rowcount
         except _ERRORS as error:
             raise self._translate(error) from error
 

@@ -1,4 +1,4 @@
-"""On PostgreSQL, a settlement of an ordered job also leases the first rows of the keys whose turns come next."""
+"""On PostgreSQL and SQLite, an ordered job's settlement also leases the heads of the keys whose turns are next."""
 
 import random
 from collections import defaultdict
@@ -20,6 +20,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 on_postgres = backends("postgres lease", long=())
+on_both = backends("postgres lease", "sqlite lease", long=())
 
 WORK = Job("work", str, ordered=True)
 MESSAGES = [f"{key}/{number}" for number in range(2) for key in "abcde"]
@@ -66,7 +67,21 @@ def create_trigger(site, event, body):
     site.run(f"CREATE TRIGGER meddle {event} ON work FOR EACH ROW EXECUTE FUNCTION meddle()")
 
 
-@on_postgres
+@on_both
+async def test_a_backlog_of_keys_needs_no_claim_besides_those_of_its_settlements(site, monkeypatch):
+    await publish(site, MESSAGES[:5])
+    claims = record_calls(monkeypatch, LeaseLink, "_claim")
+    claims_so_far = []
+
+    async def during(_):
+        claims_so_far.append(len(claims))
+
+    async with worker(site.url, [], during).open():
+        await until_empty(site)
+    assert claims_so_far == [claims_so_far[0]] * 5
+
+
+@on_both
 async def test_three_workers_keep_each_keys_order_through_every_outcome(site, monkeypatch):
     monkeypatch.setattr(KeyStatements, "PAGE", 16)
     chance = random.Random(1)  # noqa: S311 -- not cryptography
@@ -116,7 +131,7 @@ async def test_a_head_that_was_read_earlier_waits_for_a_lower_id_that_another_wo
     assert calls == first_attempts(["a/0", "b/0", "c/0", "b/1"])
 
 
-@on_postgres
+@on_both
 async def test_a_settlement_at_the_end_of_a_lap_fills_its_other_slots_from_the_next(site):
     messages = [f"{key}/{number}" for number in range(3) for key in "abcdefg"]
     await publish(site, messages)
