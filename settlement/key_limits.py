@@ -18,6 +18,8 @@ K = TypeVar("K")
 
 _SHORTEST_TURN: Final = 0.01
 """The seconds of a high rate whose messages may start together, because each claim takes a round trip."""
+_USUAL_CATCH_UP: Final = 0.02
+"""The seconds by which a claim on a busy machine follows its key's next time."""
 _MOST_CATCH_UP: Final = 0.05
 _SHORTEST_GRACE: Final = 0.06
 _GRACE_WITHOUT_RATE: Final = 0.5
@@ -52,7 +54,8 @@ def pace_of(limit: Limit) -> Pace:
         return Pace(step=0.0, burst=math.inf, catch_up=0.0, grace=_GRACE_WITHOUT_RATE)
     step = 1 / turns_per_second(limit.rate)
     burst = math.ceil(limit.rate * _SHORTEST_TURN)
-    catch_up = min(burst * step / 4, _MOST_CATCH_UP)
+    catch_up = min(max(step / 4, _USUAL_CATCH_UP), _MOST_CATCH_UP)
+    catch_up = min(catch_up, burst * step * 3 / 4)  # An idle key must not save up a second turn.
     return Pace(step, burst, catch_up, grace=max(step / 2, _SHORTEST_GRACE))
 
 

@@ -258,9 +258,8 @@ async def test_a_claim_whose_rows_must_start_leaves_the_rest_of_its_search_to_th
     monkeypatch.setattr("links.sql.leases.fair_claims._GRACE_FOR_SEARCH", 0)
 
     async with limited_link(site, ONE) as link:
-        claims = [await link.receive(5), await link.receive(5)]
-
-    assert [[each.delivery.key for each in claim] for claim in claims] == [["a"], ["z"]]
+        assert [each.delivery.key for each in await link.receive(5)] == ["a"]
+        assert [each.delivery.key for each in await receive(link)] == ["z"]
 
 
 @everywhere
