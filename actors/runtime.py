@@ -33,7 +33,7 @@ from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_
 from actors.supervision.set_waker import wakers_of
 from actors.supervision.share_keeper import StoreCheck, keepers_of
 from actors.supervision.startup import StartUp
-from actors.supervision.stored_delay_relay import StoredDelayRelay, relay_subscriptions
+from actors.supervision.stored_delay_relay import StoredDelayRelay, is_optional_relay, relay_subscriptions
 from actors.supervision.supervisor import Supervisor
 from links.abc import Broker, ConnectionState, Publisher, log, require_trio
 from links.errors import LinkError
@@ -200,7 +200,7 @@ class Runtime:
             self._wrapped(subscription),
             self._drain,
             self._dispatch,
-            self._limits,
+            RestartLimits.of(None, None) if is_optional_relay(subscription) else self._limits,
             self._blocking,
             job_exhausted=self._job_exhausted,
         )
@@ -235,6 +235,11 @@ class Runtime:
     @property
     def _jobs(self) -> list[RunningSubscription]:
         return [running for running in self._subscriptions.values() if isinstance(running.subscription, OfJob)]
+
+    @property
+    def _essential(self) -> list[RunningSubscription]:
+        """The subscriptions without the optional relays, whose state must not decide that of the runtime."""
+        return [running for running in self._subscriptions.values() if not is_optional_relay(running.subscription)]
 
     def _job_exhausted(self, job: RunningSubscription, error: LinkGaveUp) -> None:
         """Give up if all jobs of this job's broker have exceeded their limits. One job must not stop the others."""
@@ -326,7 +331,7 @@ class Runtime:
             return Health("draining", ready=False, problems=problems)
         if not self._started:
             return Health("starting", ready=False, problems=problems)
-        ready = all(running.ready for running in self._subscriptions.values())
+        ready = all(running.ready for running in self._essential)
         waits = [(name, running.waiting_for_limit) for name, running in self._subscriptions.items()]
         limited = tuple((name, limit) for name, limit in waits if limit is not None)
         return Health("running", ready, problems, limited)
@@ -669,7 +674,7 @@ class Runtime:
         def paused() -> bool:
             if has_no_messages:  # It holds only pauses or limits, so its outage never stops the runtime.
                 return True
-            users = [each for each in self._subscriptions.values() if dependents is None or broker in each.brokers]
+            users = [each for each in self._essential if dependents is None or broker in each.brokers]
             return bool(users) and all(each.paused for each in users)
 
         return Connection(

@@ -457,6 +457,8 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
         copies: The maximum number of deliveries whose `Plan.after` steps are unfinished. The default, 0, allows 1,000.
         store: The source in which `Stored` keeps delayed copies, if any. The runtime consumes it with an internal
             subscription, one per `place`, and publishes due copies as `forwarded` specifies.
+        is_optional_store: Internal. Whether this is a `store` that an app has added by itself, and can do without. Its
+            relay then never stops the runtime, and the commands do not list it.
         decodes: Whether the source can find a valid message undecodable. If so, the runtime warns about the default
             `on_undecodable`, as it does for a subscription with a decoder.
         refunds: True if `decide` observes `RetryAfter.counted`, and `postpone` is implemented. Otherwise every delay
@@ -472,6 +474,7 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
     held: int | None = None
     copies: int = 0
     store: Source[Any] | None = None
+    is_optional_store: bool = False
     decodes: bool = False
     refunds: bool = False
     has_due_times: bool = False
@@ -1059,6 +1062,7 @@ class Creation:
             but cannot be created from here.
         sql: The statements that create it, if it is a table.
         advice: What the operator still has to do, which the command prints afterwards.
+        optional: Whether the application works without it, so that `App.open` only warns if it cannot be created.
     """
 
     broker: Broker
@@ -1067,6 +1071,7 @@ class Creation:
     run: Callable[[], Awaitable[None]]
     sql: str | None = None
     advice: str | None = attrs.field(default=None, kw_only=True)
+    optional: bool = attrs.field(default=False, kw_only=True)
 
 
 class Broker(InheritsKeywordAliases, ABC):

@@ -8,7 +8,7 @@ from actors.schedule import Schedule
 from actors.subscription import AnySubscription, limiting_of
 from actors.supervision.pause_follower import PauseTable
 from links.abc import Creation, Publisher, log
-from links.errors import LinkBroken
+from links.errors import LinkBroken, LinkRefused
 from links.runtime import Resource, check_not_replaced, resources_of
 
 
@@ -63,6 +63,10 @@ async def create_all(
             log.warning(
                 "could not check or create %s %r; going on in case it exists: %s", creation.kind, creation.name, error
             )
+        except LinkRefused as error:
+            if not creation.optional:
+                raise
+            log.warning("could not create %s %r; going on without it: %s", creation.kind, creation.name, error)
 
 
 async def _without_existing(wanted: Sequence[Creation]) -> list[Creation]:

@@ -12,6 +12,7 @@ from actors.app.placement import Placement
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription, limiting_of
 from actors.supervision.pause_follower import PauseTable
+from actors.supervision.stored_delay_relay import is_optional_relay
 from links.abc import Publisher, Source, log
 from links.job import Job
 from links.limit_store import LimitStore
@@ -30,6 +31,11 @@ class UnhandledJob:
     publisher: Publisher
 
 
+def _without_optional_relays(subscriptions: Sequence[AnySubscription]) -> Sequence[AnySubscription]:
+    """Leave out the relays that the user has not asked for, so that a command for the only job needs no name."""
+    return [each for each in subscriptions if not is_optional_relay(each)]
+
+
 @attrs.frozen
 class Inventory:
     """What an application consists of. No two of its subscriptions have the same name.
@@ -41,7 +47,7 @@ class Inventory:
         pauses: Its table of pauses, if it has one.
     """
 
-    consumed: Sequence[AnySubscription]
+    consumed: Sequence[AnySubscription] = attrs.field(converter=_without_optional_relays)
     schedules: Sequence[Schedule]
     unhandled: Mapping[str, UnhandledJob] = attrs.field(factory=dict[str, UnhandledJob])
     pauses: PauseTable | None = None

@@ -1,7 +1,7 @@
-"""Publishes `Stored` retry copies when they are due.
+"""Publishes stored messages when they are due: `Stored` retry copies, and those in a Pub/Sub job's wait topic.
 
-The relay is the handler of an ordinary subscription on the delay table, so it shares leases, draining and supervision
-with every other subscription.
+The relay is the handler of an ordinary subscription on the store, so it shares leases, draining and supervision with
+every other subscription.
 """
 
 from __future__ import annotations
@@ -24,9 +24,11 @@ from settlement.delivery import Delivery, name_of
 from settlement.outcomes import Ack, RetryAfter
 from settlement.policy import Policy
 
-__all__ = ["StoredDelayRelay", "relay_subscriptions"]
+__all__ = ["StoredDelayRelay", "is_optional_relay", "relay_subscriptions"]
 
 CONCURRENCY: Final = 8
+REMOTE_CONCURRENCY: Final = 32
+"""The concurrency for an optional store, which is in a remote service and needs no connection for each call."""
 FIRST_DELAY: Final = 1.0
 """The most seconds before the first retry of a row that could not be published. This doubles with each attempt."""
 MAX_DELAY: Final = 60.0
@@ -59,6 +61,9 @@ class StoredDelayRelay:
     def __init__(self, source: Source[Any]) -> None:
         self.source = source
         self._publishers = Publishers(source.broker)
+        self._comeback = COMEBACK
+        if _is_optional(source.store):  # Such a store adds a backoff of its own to each retry.
+            self._comeback += MAX_DELAY
         self._stale_at: dict[str, float] = {}
         """For each failing operation, when to withdraw its report unless a row fails again."""
         self._waiting = trio.CancelScope()
@@ -74,7 +79,7 @@ class StoredDelayRelay:
 
     def _degrade(self, operation: str, retry: RetryAfter, reason: object) -> None:
         self.recorder.degrade(operation, reason, self)
-        stale_at = trio.current_time() + retry.delay + COMEBACK
+        stale_at = trio.current_time() + retry.delay + self._comeback
         self._stale_at[operation] = max(stale_at, self._stale_at.get(operation, stale_at))
         self._waiting.cancel()
 
@@ -120,13 +125,25 @@ def relay_subscriptions(subscriptions: Collection[AnySubscription]) -> list[Subs
             name = _unused_name(f"{store.name} (stored)", taken)
             taken.add(name)
             handler = StoredDelayRelay(source)
-            found[store.place] = Subscription(store, handler, name=name, policy=_POLICY, concurrency=CONCURRENCY)
+            concurrency = REMOTE_CONCURRENCY if _is_optional(store) else CONCURRENCY
+            found[store.place] = Subscription(store, handler, name=name, policy=_POLICY, concurrency=concurrency)
+        elif _is_optional(store):  # It belongs to one job, so either relay publishes to the same place.
+            continue
         elif isinstance(other.handler, StoredDelayRelay) and other.handler.source.broker is not source.broker:
             raise ValueError(
                 f"{other.handler.source!r} and {source!r} both store delayed messages in {store.name!r} on "
                 f"{store.broker.name}, but belong to different brokers; give each its own table or group"
             )
     return list(found.values())
+
+
+def is_optional_relay(subscription: AnySubscription) -> bool:
+    """Return whether a subscription is a relay that its job can do without; see `Source.is_optional_store`."""
+    return _is_optional(subscription.source)
+
+
+def _is_optional(store: Source[Any] | None) -> bool:
+    return store is not None and store.is_optional_store is True
 
 
 def _unused_name(name: str, taken: set[str]) -> str:

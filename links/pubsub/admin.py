@@ -24,8 +24,10 @@ from links.pubsub.topology import (
     read_settings,
     settings_of,
 )
+from links.pubsub.wait_source import WaitSource
 from links.pubsub.wire import GET_SUBSCRIPTION, GET_TOPIC, Method
 from settlement.delivery import Delivery
+from settlement.due_times import DUE_HEADER
 from settlement.failures import FailureRecord
 from settlement.policy import Policy
 
@@ -97,6 +99,8 @@ class PubSubAdmin(QueueAdmin):
         Return False, so that the caller does not attach. That would receive messages, create resources and write the
         dead-letter policy.
         """
+        if isinstance(self._source, WaitSource):  # It may be missing, and its job reports on it.
+            return False
         broker = self._broker
         creates = self._source.creates
         tolerated = ["PERMISSION_DENIED"]
@@ -134,6 +138,10 @@ class PubSubAdmin(QueueAdmin):
             await self._require("pubsub.subscriptions.consume", "receive from", "roles/pubsub.subscriber")
             current = None if settings is None else settings_of(settings)
             await self._inspect_policy(subscription, current, policy)
+        if isinstance(self._source, JobSource):
+            if self._source.wait_topic is not None:
+                await self._source.wait_topic.look_up(broker.connection)
+            self._source.warn_of_delays(None if settings is None else settings_of(settings), policy)
         return False
 
     async def _inspect_policy(self, subscription: str, settings: SubscriptionSettings | None, policy: Policy) -> None:
@@ -245,8 +253,8 @@ class PubSubAdmin(QueueAdmin):
         return self._ordered and delivery.key is not None
 
     def clears(self, header: str) -> bool:
-        """Return whether a replay removes a header. That includes Pub/Sub's count and its dead-letter attributes."""
-        return header == ATTEMPT_HEADER or header.startswith(_FORWARDED) or super().clears(header)
+        """Return whether a replay removes a header. That includes a due time, and what Pub/Sub has added."""
+        return header in (ATTEMPT_HEADER, DUE_HEADER) or header.startswith(_FORWARDED) or super().clears(header)
 
     def is_named(self, origin: str) -> bool:
         """Return whether `origin` is this subscription's short name or its resource name."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Any, Final
@@ -25,13 +26,12 @@ class Record:
     Attributes:
         attempt: The attempt of its next delivery.
         given_up: Whether it is a dead letter that the process could not publish.
+        due: When its next delivery is due, on trio's clock.
     """
 
     attempt: int = 1
     given_up: bool = False
-
-
-_NO_FAILURE: Final = Record()
+    due: float = -math.inf
 
 
 class Attempts:
@@ -43,11 +43,11 @@ class Attempts:
         self.ids = self._records.keys()
         """The IDs of the messages that may have a record."""
 
-    def get(self, delivery: Delivery[Any]) -> Record:
-        """Return the record of a message's failures, or that of a first attempt if none is known."""
-        published, record = self._records.get(delivery.id, (None, _NO_FAILURE))
+    def get(self, delivery: Delivery[Any]) -> Record | None:
+        """Return the record of a message's failures, or None if none is known."""
+        published, record = self._records.get(delivery.id, (None, None))
         if published != publish_time(delivery):  # An emulator uses the same IDs again after a restart.
-            return _NO_FAILURE
+            return None
         return record
 
     def put(self, delivery: Delivery[Any], record: Record) -> None:

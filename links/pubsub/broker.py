@@ -10,7 +10,7 @@ from links.abc import Creation, JobQueue, Publisher, QueueAdmin, Source
 from links.pubsub.admin import PubSubAdmin, TopicAdmin
 from links.pubsub.base_broker import BaseBroker
 from links.pubsub.creating import creations
-from links.pubsub.job_publisher import JobPublisher
+from links.pubsub.job_publisher import JobPublisher, ReturningPublisher
 from links.pubsub.jobs import JobSource
 from links.pubsub.names import resource_name
 from links.pubsub.publisher import PubSubPublisher
@@ -48,7 +48,7 @@ class PubSubBroker(BaseBroker):
             `credentials`.
     """
 
-    job_options = frozenset({"ordered", "lease"})
+    job_options = frozenset({"ordered", "lease", "delay", "due"})
 
     def subscription(
         self,
@@ -131,6 +131,7 @@ class PubSubBroker(BaseBroker):
             source = JobSource(self, name, source)
         else:
             return super().job_queue(name, source, **options)
+        source.returning = ReturningPublisher(self, source)
         return JobQueue(source, JobPublisher(self, source), source.default_dead_letter)
 
     def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:

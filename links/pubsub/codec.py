@@ -19,6 +19,7 @@ __all__ = [
     "MAX_BYTES",
     "Fields",
     "encode",
+    "encode_copy",
     "find_violation",
     "headers_of",
 ]
@@ -70,6 +71,23 @@ def encode(message: OutgoingMessage, topic: str) -> Fields:
     else:
         attributes = {}
         key = message.key
+    return _checked(message, attributes, key, topic)
+
+
+def encode_copy(message: OutgoingMessage, topic: str) -> Fields:
+    """Convert a copy that waits for its due time. It keeps every attribute that Pub/Sub itself has not added.
+
+    Raises `PublishNotAccepted` if it violates a limit.
+    """
+    attributes = {
+        name: _decode(value, name, topic)
+        for name, value in message.headers.items()
+        if name != ATTEMPT_HEADER and name not in _SCHEMA_HEADERS
+    }
+    return _checked(message, attributes, message.key, topic)
+
+
+def _checked(message: OutgoingMessage, attributes: dict[str, str], key: str | None, topic: str) -> Fields:
     try:
         violation = find_violation(message.body, attributes, key or "")
     except UnicodeEncodeError as error:

@@ -25,6 +25,8 @@ from links.pubsub.topology import (
     get_resource,
     list_subscriptions,
 )
+from links.pubsub.wait_source import WaitSource
+from links.pubsub.wait_topic import WaitTopic
 from links.pubsub.wire import GET_SUBSCRIPTION
 from settlement.policy import Policy
 
@@ -65,7 +67,7 @@ def creations(broker: BaseBroker, queue: object, policy: Policy | None) -> list[
 
     if isinstance(queue, PubSubPublisher):
         return destination(queue.topic)
-    if not isinstance(queue, PubSubSource):
+    if not isinstance(queue, PubSubSource) or isinstance(queue, WaitSource):  # Its job lists a wait subscription.
         return []
 
     topic = queue._topic  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
@@ -81,7 +83,38 @@ def creations(broker: BaseBroker, queue: object, policy: Policy | None) -> list[
         create_subscription, topic=topic, declared=declared, deadline=int(queue.lease or 0), ordered=ordered
     )
     subscription = attrs.evolve(creation("subscription", queue.subscription, subscribe), advice=advice)
-    return [*dead, creation("topic", topic, create_topic), subscription]
+    needed = [*dead, creation("topic", topic, create_topic), subscription]
+    if not isinstance(queue, JobSource) or queue.wait_topic is None:
+        return needed
+
+    waits = queue.wait_topic
+    wait_topic = creation("topic", waits.topic, create_topic)
+    wait_subscription = creation("subscription", waits.subscription, lambda each, _: waits.create_subscription(each))
+    return [
+        *needed,
+        attrs.evolve(wait_topic, optional=True),
+        attrs.evolve(wait_subscription, optional=True, advice=_wait_grant_commands(waits)),
+    ]
+
+
+def _wait_grant_commands(waits: WaitTopic) -> str:
+    """Return the shell commands that let the workers put messages into a wait topic, and return them to the job."""
+    grants = [
+        ("topics", waits.topic, "publisher"),
+        ("subscriptions", waits.subscription, "subscriber"),
+        ("subscriptions", waits.subscription, "viewer"),
+        ("topics", waits.job_topic, "publisher"),
+        ("topics", waits.job_topic, "viewer"),
+    ]
+    commands = [
+        f'gcloud pubsub {kind} add-iam-policy-binding {shlex.quote(name)} --member="$worker" --role=roles/pubsub.{role}'
+        for kind, name, role in grants
+    ]
+    comment = (
+        "# Delays survive a restart only if the workers have these roles. Set worker=serviceAccount:ADDRESS first.\n"
+        "# An account that publishes delayed jobs needs the first one too."
+    )
+    return "\n".join([comment, *commands])
 
 
 def _grant_commands(subscription: str, dead_letter: str) -> str:

@@ -1,41 +1,58 @@
 """The link of an app's job, which keeps failed messages for their retries. `settlement.pubsub_jobs` has the design.
 
-Pub/Sub counts every delivery, even one that a deploy interrupts, so the process counts a job's attempts itself. A retry
-therefore sends no nack: the message is *set aside* in the link's buffer until its delay is over. Like any buffered
-message, it has its lease renewed, is nacked by a drain, and is unknown to the runtime and its ledger.
+Pub/Sub counts every delivery, even one that a deploy interrupts, so the process counts a job's attempts itself. A short
+retry therefore sends no nack: the message is *set aside* in the link's buffer until its delay is over. Like any
+buffered message, it has its lease renewed, and is unknown to the runtime and its ledger.
+
+A link that has stopped *hands over* each message that has failed in this process, whether it waits or was interrupted.
+It publishes a copy to the wait topic, and acknowledges the original. If the copy is not confirmed in time, it nacks it.
 
 A *suspect* is a message that Pub/Sub has delivered so often that it may be crashing its process. Unless this process
 has already survived it, it is set aside too, until `links.pubsub.suspects` lets it run apart from the other suspects.
 
 For example, message 7 fails, and is settled with `Keep(delay=30, attempt=2)`. After 30 s, `receive` returns it with
 attempt 2, while Pub/Sub still counts one delivery. If an extension shows at 10 s that its lease is lost, the link drops
-it. A redelivery to this process then has attempt 2, without the rest of the delay. Another process starts at 1.
+it. A redelivery to this process then has attempt 2, after the rest of the delay. Another process starts at 1.
 """
 
 from __future__ import annotations
 
-import heapq
 import math
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
-from itertools import count
 from typing import Any, Final
 
 import attrs
 import trio
 
+from links import due_times
 from links.abc import Received, Settlement, Verdict, log, log_fields
-from links.errors import LeaseLost
+from links.errors import LeaseLost, LinkError, PublishNotAccepted
 from links.pubsub.attempts import Attempts, Record
-from links.pubsub.link import PubSubLink
+from links.pubsub.keeping import KeepingLink
 from links.pubsub.suspects import Suspect, shared_suspect_queue
-from settlement.pubsub import CAP_RANGE, Acknowledge
-from settlement.pubsub_jobs import SPARE_DELIVERIES, GiveUp, Keep, deliveries, is_suspect
+from links.pubsub.wait_topic import WaitTopic
+from settlement.attempts import RETRY_HEADER
+from settlement.delivery import Delivery
+from settlement.due_times import DUE_HEADER
+from settlement.pubsub import CAP_RANGE, Acknowledge, Nack
+from settlement.pubsub_jobs import (
+    SPARE_DELIVERIES,
+    GiveUp,
+    Keep,
+    carried_attempt,
+    deliveries,
+    is_suspect,
+    waiting_copy,
+)
 
 _REPORT_NO_ROOM_FOR: Final = 5.0
 """Seconds for which health goes on reporting that retries fill the buffer, since they keep leaving and returning."""
 _REPORT_SUSPECTS_AFTER: Final = 10.0
 """Seconds for which a crash suspect may wait to be handled before the subscription is degraded."""
+_HAND_OVER_PART: Final = 0.6
+"""The part of the close timeout for which copies may go unconfirmed. The rest is for the acks and the nacks."""
 _NO_ROOM: Final = (
     "the messages that wait for a retry in this process fill its room for them, so new ones may have to wait; fix "
     "what makes them fail, shorten their delays, or add workers"
@@ -46,18 +63,24 @@ _SUSPECTS_WAIT: Final = (
 )
 
 
-class JobLink(PubSubLink):
-    """A link whose deliveries have the attempts that this process has counted. See `PubSubLink` for the arguments."""
+class JobLink(KeepingLink):
+    """A link whose deliveries have the attempts that the job's workers have counted.
 
-    def __init__(self, *arguments: Any, attempts: Attempts, isolate_crashes: bool, **options: Any) -> None:
+    `wait_topic_for` returns the topic in which a message can wait, if any. See `PubSubLink` for the other arguments.
+    """
+
+    def __init__(
+        self,
+        *arguments: Any,
+        attempts: Attempts,
+        isolate_crashes: bool,
+        wait_topic_for: Callable[[Delivery[Any]], WaitTopic | None],
+        **options: Any,
+    ) -> None:
         super().__init__(*arguments, **options)
         self._attempts = attempts
         self._isolate_crashes = isolate_crashes
-        self._retries: list[tuple[float, int, str]] = []
-        """A heap of the due time, a sequence number and the ID of each message that waits for its retry."""
-        self._numbers = count()
-        self._kept: dict[str, int] = {}
-        """The sequence number of each message ID's valid entry in `_retries`. A lost lease leaves an old entry."""
+        self._wait_topic_for = wait_topic_for
         self._crowded_until = -math.inf
         self._suspect_queue = shared_suspect_queue()
         self._suspects: dict[Suspect, float] = {}
@@ -71,56 +94,50 @@ class JobLink(PubSubLink):
         self._end_delays(now)
         failed = self._attempts.ids
         while taken := self.outstanding.take(limit, now):
-            # A first delivery that has not failed here needs none of the checks in `_admit`.
+            # A first delivery that has neither failed here nor waited needs none of the checks in `_admit`.
             admitted = [
                 each
                 for each in taken
-                if (each.token.attempt == 1 and each.delivery.id not in failed) or self._admit(each, now)
+                if (
+                    each.token.attempt == 1
+                    and each.delivery.id not in failed
+                    and DUE_HEADER not in each.delivery.headers
+                )
+                or self._admit(each, now)
             ]
             if admitted:
                 return admitted
         return []
 
-    def _next_deadline(self) -> float:
-        deadline = super()._next_deadline()
-        if self._retries and not self._stopped:
-            due, _, _ = self._retries[0]
-            return min(deadline, due)
-        return deadline
-
-    def _end_delays(self, now: float) -> None:
-        """Make the messages whose retries are due available to `receive`."""
-        while self._retries and self._retries[0][0] <= now:
-            _, number, message_id = heapq.heappop(self._retries)
-            if self._kept.get(message_id) == number:
-                del self._kept[message_id]
-                self.outstanding.bring_back(message_id)
-
     def _admit(self, received: Received[bytes], now: float) -> bool:
         """Set the attempt of a retried or redelivered message. Return whether the runtime may have it now."""
         delivery = received.delivery
-        record = self._attempts.get(delivery)
+        record = self._attempts.get(delivery) or Record(carried_attempt(delivery))
         limit = self._retry_limit()
         self._kept.pop(delivery.id, None)
         assumed_limit = limit or CAP_RANGE[-1]
         if record.given_up and 0 < deliveries(delivery) < assumed_limit:
             self._leave_to_pubsub(received, now, expect_redelivery=True)
             return False
+        if record.due > now:  # Its lease was lost while it waited.
+            self._keep_until(received, record.due)
+            return False
 
-        received.delivery = attrs.evolve(delivery, attempt=record.attempt)
         was_survived = delivery.id in self._attempts.ids
-        if self._isolate_crashes and is_suspect(delivery, limit) and not was_survived:
-            return self._admit_suspect(received, now)
+        is_isolated = self._isolate_crashes and is_suspect(delivery, limit) and not was_survived
+        if is_isolated and not self._admit_suspect(received, now):
+            return False
+        headers = delivery.headers
+        if DUE_HEADER in headers:  # A handler that passes its headers on must not pass on its count.
+            headers = {name: value for name, value in headers.items() if name != RETRY_HEADER}
+        received.delivery = attrs.evolve(delivery, attempt=record.attempt, headers=headers)
         return True
 
     def _leave_to_pubsub(self, received: Received[bytes], now: float, *, expect_redelivery: bool) -> None:
         """Nack a message that the runtime has not seen, so that it reaches the delivery limit."""
         if self._has_followers(received):
             self._explained_keys.add(received.delivery.key)
-        self.outstanding.finish([received], now, expect_redelivery=expect_redelivery)
-        self._stale.append(received)
-        self._buffer_changed.set()
-        self._notify_removed()
+        self._nack_unseen(received, now, expect_redelivery=expect_redelivery)
 
     # --- suspects
 
@@ -228,7 +245,7 @@ class JobLink(PubSubLink):
                 continue
             if isinstance(action, Keep):
                 kept[each] = self._keep(each.received, action)
-            elif isinstance(action, GiveUp):
+            elif isinstance(action, GiveUp | Nack):
                 delivery = each.received.delivery
                 self._attempts.put(delivery, Record(delivery.attempt, given_up=True))
         if not kept:
@@ -243,13 +260,10 @@ class JobLink(PubSubLink):
         """Set a failed message aside until its retry is due, and record the attempt that it will then have."""
         now = trio.current_time()
         delivery = received.delivery
-        self._attempts.put(delivery, Record(action.attempt))
+        self._attempts.put(delivery, Record(action.attempt, due=now + action.delay))
         if not self.outstanding.holds(received):
             return LeaseLost(f"the link to {self._name!r} no longer holds the message, so it will be redelivered")
-        self.outstanding.set_aside(received)
-        number = next(self._numbers)
-        self._kept[delivery.id] = number
-        heapq.heappush(self._retries, (now + action.delay, number, delivery.id))
+        self._keep_until(received, now + action.delay)
         self._end_isolation(self._suspect_of(received))
         self._flow.record_handled(1, now)
         # A message that moves between the runtime and the buffer could miss the renewals of both.
@@ -266,6 +280,73 @@ class JobLink(PubSubLink):
         return verdicts
 
     async def _nack(self, batch: Sequence[Received[bytes]]) -> list[Verdict]:
+        """Return the deliveries to Pub/Sub. A link that has stopped hands over those that have failed here.
+
+        Cancellation: `close` repeats this, so a message may be copied twice.
+        """
+        now = trio.current_time()
+        is_leaving = self._stopped and self._error is None
+        failed = [each for each in batch if is_leaving and self._can_hand_over(each, now)]
+        if not failed:
+            return await self._send_nacks(batch)
+
+        self.outstanding.finish(batch, now)  # Otherwise `close` could return them a second time.
+        try:
+            copied = await self._publish_copies(failed)
+            verdicts = dict(zip(copied, await self._batcher.acknowledge(copied), strict=True))
+        except trio.Cancelled:
+            self._abandoned += batch
+            raise
+        for received in copied:
+            self._attempts.discard(received.delivery)
+        others = [each for each in batch if each not in verdicts]
+        verdicts.update(zip(others, await self._send_nacks(others), strict=True))
+        return [verdicts[each] for each in batch]
+
+    def _can_hand_over(self, received: Received[bytes], now: float) -> bool:
+        """Return whether only this process knows a message's attempt, still has its lease, and may copy it."""
+        record = self._attempts.get(received.delivery)
+        if record is None or record.given_up or received.token.acking or (received.expires or 0.0) <= now:
+            return False
+        return self._wait_topic_for(received.delivery) is not None
+
+    async def _publish_copies(self, failed: Sequence[Received[bytes]]) -> list[Received[bytes]]:
+        """Publish copies with their due times and attempts, and return the deliveries whose copies are confirmed.
+
+        Cancellation: any of the copies may have been published.
+        """
+        topic = self._wait_topic_for(failed[0].delivery)
+        if topic is None:
+            return []
+        confirmed: list[Received[bytes]] = []
+        pending: list[tuple[Received[bytes], Callable[[], Awaitable[str]]]] = []
+        with trio.move_on_after(_HAND_OVER_PART * self._close_timeout), suppress(LinkError):
+            await topic.refresh()
+            if topic.retry_problem is not None:
+                return []
+            to_wall_time = due_times.wall_time() - trio.current_time()
+            for received in failed:
+                record = self._attempts.get(received.delivery)
+                if record is not None:
+                    copy = waiting_copy(received.delivery, record.attempt, record.due + to_wall_time)
+                    with suppress(PublishNotAccepted):
+                        pending.append((received, await topic.start_copy(copy)))
+            for received, confirmation in pending:
+                with suppress(LinkError):
+                    await confirmation()
+                    confirmed.append(received)
+        if len(confirmed) < len(failed):
+            log.warning(
+                "%s: Pub/Sub did not confirm the copies of %d waiting retries in time, so they are nacked. They may "
+                "run early or twice, and get further attempts; if this recurs, run `trio-settlement check` or raise "
+                "close_timeout",
+                self._subscription,
+                len(failed) - len(confirmed),
+                extra=log_fields(self._subscription),
+            )
+        return confirmed
+
+    async def _send_nacks(self, batch: Sequence[Received[bytes]]) -> list[Verdict]:
         limit = self._retry_limit() or math.inf
         if last := [each.delivery for each in batch if deliveries(each.delivery) >= limit]:
             log.warning(

@@ -4,24 +4,32 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime
 from typing import Final
 
+import attrs
 import trio
 
+from links import due_times
 from links.abc import log, require_trio
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, PublishNotAccepted
 from links.pubsub.base_broker import BaseBroker
-from links.pubsub.codec import encode
+from links.pubsub.codec import encode, encode_copy
 from links.pubsub.connection import PubSubConnection
 from links.pubsub.jobs import JobSource
 from links.pubsub.ownership import filter_warning, topic_problem
-from links.pubsub.publisher import PubSubPublisher
+from links.pubsub.publisher import PubSubPublisher, to_protobuf
 from links.pubsub.topology import get_resource, list_subscriptions, read_settings, settings_of, status_of
+from links.pubsub.wait_topic import WaitTopic
 from links.pubsub.wire import GET_SUBSCRIPTION
-from settlement.delivery import OutgoingMessage
+from settlement.attempts import RETRY_HEADER
+from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
+from settlement.due_times import DUE_HEADER, encode_due
+from settlement.outcomes import Duration
 
-__all__ = ["JobPublisher"]
+__all__ = ["JobPublisher", "ReturningPublisher"]
 
 _LOOKUP_INTERVAL: Final = 60.0
 """Seconds for which a lookup is trusted. A project's quota allows only a few thousand such requests a minute."""
@@ -37,6 +45,8 @@ class JobPublisher(PubSubPublisher):
     The first publish on a connection looks the subscription up. So does the next one after a refusal, or once the
     answer is a minute old. If the account may not ask, or there is no answer, the messages are published. A job with
     its own source needs one answer, because only that tells its topic. Until then, `topic` is empty.
+
+    A delayed message goes to the job's wait topic instead, and is refused unless that is fit to keep it.
     """
 
     def __init__(self, broker: BaseBroker, source: JobSource) -> None:
@@ -52,6 +62,25 @@ class JobPublisher(PubSubPublisher):
         self._asked_on: PubSubConnection | None = None
         self._trusted_until = -math.inf
         self._latest_warning: str | None = None
+        self._wait_topic = source.wait_topic
+        self._without_wait_topic = source.without_wait_topic
+        self._wait_lock = trio.Lock()
+        self._wait_trusted_until = -math.inf
+
+    async def publish(
+        self,
+        body: bytes,
+        headers: Mapping[str, bytes] = NO_HEADERS,
+        *,
+        key: str | None = None,
+        delay: Duration | None = None,
+        due: datetime | None = None,
+    ) -> str:
+        """Publish a message that is due after `delay`, at `due`, or now. See `PubSubPublisher.publish` for the rest."""
+        deliver_after = None
+        if delay is not None or due is not None:
+            deliver_after = due_times.delay_of(delay, due)
+        return await self.send(OutgoingMessage(body, headers, key, deliver_after))
 
     @trio.lowlevel.enable_ki_protection
     async def send(self, message: OutgoingMessage) -> str:
@@ -59,7 +88,10 @@ class JobPublisher(PubSubPublisher):
         if self._waiting or not self._is_fresh():
             await self._check(encode(message, self.name).ordering_key)
         try:
-            confirmation = await self._start_publish(message)  # Going through `super().send` is measurably slower.
+            if message.deliver_after is None:  # Going through `super().send` is measurably slower.
+                confirmation = await self._start_now(message)
+            else:
+                confirmation = await self._start_publish(message)
             return await confirmation()
         except PublishNotAccepted as error:
             self._note_refusal(error)
@@ -75,6 +107,42 @@ class JobPublisher(PubSubPublisher):
         except PublishNotAccepted as error:
             self._note_refusal(error)
             raise
+
+    _start_now = PubSubPublisher._start_publish  # noqa: SLF001 -- the base class's own method
+
+    async def _start_publish(self, message: OutgoingMessage) -> Callable[[], Awaitable[str]]:
+        """Send a message to the job's topic or, if it is delayed, to the wait topic. Cancellation: it may be sent."""
+        if message.deliver_after is None:
+            return await self._start_now(message)
+        if self._wait_topic is None:
+            raise ValueError(
+                f"nothing was published: job {self.name!r} cannot have a delay on Pub/Sub, because "
+                f"{self._without_wait_topic}"
+            )
+        check_message(message)
+        delay = due_times.delay_of(message.deliver_after, None)
+        if not delay:
+            return await self._start_now(message)
+
+        headers = {name: value for name, value in message.headers.items() if name != RETRY_HEADER}
+        headers[DUE_HEADER] = encode_due(due_times.wall_time() + delay)
+        encoded = to_protobuf(encode(attrs.evolve(message, headers=headers), self.name))
+        await self._check_wait_topic(self._wait_topic)
+        return await self._broker.sender.publish(self._wait_topic.topic, encoded)
+
+    async def _check_wait_topic(self, topic: WaitTopic) -> None:
+        """Raise `PublishNotAccepted` if the wait subscription is missing or unfit. Cancellation: no effect."""
+        await self._broker.until_up()
+        if trio.current_time() < self._wait_trusted_until:
+            return
+        async with self._wait_lock:
+            if trio.current_time() < self._wait_trusted_until:
+                return
+            with trio.move_on_after(_LOOKUP_TIMEOUT), suppress(LinkBroken, LinkRefused, ConnectionBroken):
+                await topic.read(self._broker.connection)
+            if topic.problem is not None and not topic.is_unreadable:
+                raise PublishNotAccepted(f"the delayed message was not sent, because {topic.problem}")
+            self._wait_trusted_until = trio.current_time() + _LOOKUP_INTERVAL
 
     async def check_access(self) -> None:
         """Raise `LinkRefused` if a publish is known to fail, for `actors.admin.check`. Cancellation: has no effect."""
@@ -194,3 +262,9 @@ class JobPublisher(PubSubPublisher):
         if warning is not None and warning != self._latest_warning:
             self._latest_warning = warning
             log.warning("%s: %s", self.name, warning)
+
+
+class ReturningPublisher(JobPublisher):
+    """Publishes a job's waiting messages when they are due, with their attributes as they are."""
+
+    _encode = staticmethod(encode_copy)

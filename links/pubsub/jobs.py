@@ -9,7 +9,8 @@ from typing import Any, Final
 
 import attrs
 
-from links.abc import log, log_fields
+from links import due_times
+from links.abc import Publisher, log, log_fields
 from links.errors import LinkBroken, LinkRefused
 from links.pubsub.attempts import Attempts
 from links.pubsub.base_broker import BaseBroker
@@ -25,11 +26,28 @@ from links.pubsub.topology import (
     set_dead_letter_policy,
     status_of,
 )
+from links.pubsub.wait_source import WaitSource
+from links.pubsub.wait_topic import WaitTopic
 from settlement.backoff import Backoff
-from settlement.delivery import Delivery
-from settlement.plans import Plan
+from settlement.delivery import Delivery, OutgoingMessage
+from settlement.due_times import DUE_HEADER
+from settlement.ledger import FinalStatus
+from settlement.outcomes import Ack, RetryAfter
+from settlement.plans import Plan, Publish
 from settlement.policy import Ending, Policy
-from settlement.pubsub_jobs import SPARE_DELIVERIES, decide, decide_unpublished, delivery_limit
+from settlement.pubsub_jobs import (
+    LONGEST_EARLY_KEEP,
+    LONGEST_KEEP,
+    SPARE_DELIVERIES,
+    Keep,
+    Waiting,
+    decide,
+    decide_early,
+    decide_uncopied,
+    decide_unpublished,
+    delivery_limit,
+    longest_delay,
+)
 
 __all__ = ["JobSource"]
 
@@ -37,6 +55,11 @@ _MAX_KEPT: Final = 1000
 """How many waiting retries a link holds beyond its prefetch. Each further one takes the place of a new message."""
 _RELEASED_LIMIT: Final = 5
 """The delivery limit that version 0.3.0 writes for a job without `max_attempts`."""
+_EARLY_CAUSE: Final = (
+    "Check that the clocks of the workers agree, and that other programs publish delayed messages to the wait topic"
+)
+_UNREMARKABLE_EARLINESS: Final = 1.0
+"""The seconds by which even clocks that are kept in step may differ."""
 
 
 class JobSource(PubSubSource):
@@ -45,9 +68,16 @@ class JobSource(PubSubSource):
     It has the settings of `own`, the job's own source. Without one it is the subscription of the job's name, to the
     topic of that name. A job that has turned off both `max_attempts` and `dead_letter` leaves the counting to Pub/Sub,
     as a plain subscription does.
+
+    Attributes:
+        wait_topic: Where its messages wait on the server, or None if this kind of job cannot have that.
+        without_wait_topic: Why it cannot, with the remedy.
+        returning: The publisher with which the relay returns due messages. The broker sets it.
     """
 
     refunds = True
+    has_due_times = True
+    returning: Publisher
 
     def __init__(
         self,
@@ -77,6 +107,29 @@ class JobSource(PubSubSource):
         self._latest_warning: str | None = None
         self._warned_of_filter = False
 
+        self._due_times = due_times.DueTimes(job)
+        self._warned_of_far_time = False
+        self._latest_delay_warning: str | None = None
+        self._keeps_order = False
+        self._wait_source: WaitSource | None = None
+        self.wait_topic: WaitTopic | None = None
+        self.without_wait_topic = ""
+        if self.is_own:
+            self.without_wait_topic = "the job has its own source; remove source=, or give the job a SQL broker"
+        elif ordered:
+            self.without_wait_topic = "the job is ordered; remove ordered=True, or give the job a SQL broker"
+        else:
+            self._add_wait_topic(job)
+
+    def _add_wait_topic(self, job: str) -> None:
+        try:
+            self.wait_topic = WaitTopic(self._broker, job)
+        except ValueError:
+            self.without_wait_topic = "the job's name leaves no room for that of a wait topic; shorten it"
+            return
+        self._wait_source = WaitSource(self._broker, self.wait_topic)
+        self.store = self._wait_source
+
     @property
     def creates(self) -> bool:
         """Whether attaching creates missing resources, which needs the job's own source with `create_with_topic`.
@@ -88,19 +141,131 @@ class JobSource(PubSubSource):
     # --- outcomes
 
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
-        """Turn an outcome into a settlement plan. With `max_attempts`, a retry keeps the message in the process."""
+        """Turn an outcome into a settlement plan. With `max_attempts`, a retry is never a nack."""
         if policy.max_attempts is None:
             return super().decide(outcome, delivery, policy)
         topic = self._operators_topic or str(policy.dead_letter)
-        return decide(outcome, delivery, self._facts, policy, topic, retry_policy=self._retry_policy)
+        waiting = None if type(outcome) is Ack else self._waiting(delivery)
+        return decide(outcome, delivery, self._facts, policy, topic, retry_policy=self._retry_policy, waiting=waiting)
 
-    def _unpublished(self, plan: Plan[Any], delivery: Delivery[Any], policy: Policy) -> Plan[Any]:  # noqa: ARG002
+    def _unpublished(self, plan: Plan[Any], delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
+        if isinstance(plan.instead, Keep) and self.wait_topic is not None:
+            problem = self.wait_topic.retry_problem
+            if problem is not None:
+                self.wait_topic.warn(self._holding_warning(problem))
+            why = problem or "its copy was not confirmed, perhaps because it is too large with two more attributes"
+            return decide_uncopied(plan, f"it cannot wait on the server: {why}", due_times.wall_time())
         return decide_unpublished(delivery, self._facts, self._operators_topic or str(policy.dead_letter))
 
     def _link_factory(self, policy: Policy) -> Callable[..., PubSubLink]:
         if policy.max_attempts is None:
             return PubSubLink
-        return partial(JobLink, attempts=self._attempts, isolate_crashes=policy.isolate_crashes)
+        return partial(
+            JobLink,
+            attempts=self._attempts,
+            isolate_crashes=policy.isolate_crashes,
+            wait_topic_for=self._wait_topic_for,
+        )
+
+    # --- delays
+
+    def _wait_topic_for(self, delivery: Delivery[Any]) -> WaitTopic | None:
+        """Return the wait topic, unless it is known to refuse retries or the message would lose its place."""
+        if self.wait_topic is None or not self.wait_topic.may_take_retries:
+            return None
+        if self._keeps_order and delivery.key is not None:
+            return None
+        return self.wait_topic
+
+    def _waiting(self, delivery: Delivery[Any]) -> Waiting | None:
+        topic = self._wait_topic_for(delivery)
+        return None if topic is None else Waiting(topic, due_times.wall_time())
+
+    def plan_if_early(self, delivery: Delivery[Any], policy: Policy) -> Plan[Any] | None:
+        """Plan how a message goes on waiting if it is not due yet; see `links.abc.Source.plan_if_early`."""
+        if DUE_HEADER not in delivery.headers:
+            return None
+        left = self._due_times.time_left(delivery, delivery.headers[DUE_HEADER])
+        if left <= 0:
+            return None
+        plan = decide_early(delivery, left, None if policy.max_attempts is None else self._waiting(delivery))
+        if plan is None:
+            self._warn_of_far_time(delivery)
+            return None
+        if left > _UNREMARKABLE_EARLINESS:
+            self._due_times.warn_of_early(delivery, left, _EARLY_CAUSE)
+        if policy.max_attempts is None:  # The link of such a job cannot keep a message, so it is nacked after a wait.
+            plan = super().decide(RetryAfter(min(left, self._facts.max_lease)), delivery, policy)
+            return attrs.evolve(plan, line=FinalStatus.DELAYED)
+        return plan
+
+    def _warn_of_far_time(self, delivery: Delivery[Any]) -> None:
+        if not self._warned_of_far_time:
+            self._warned_of_far_time = True
+            log.warning(
+                "%s: delivery %s is handled now although it is due in more than %g hours, because it cannot use a wait "
+                "topic and could expire in this worker; its publisher must not set %s. This is logged only once",
+                self.name,
+                delivery.id,
+                LONGEST_EARLY_KEEP / 3600,
+                DUE_HEADER,
+                extra=log_fields(self.name, delivery),
+            )
+
+    def forwarded(self, delivery: Delivery[Any]) -> Publish:
+        """Return the step that publishes a waiting message to the job or, if it is not due, to the wait topic again."""
+        assert self._wait_source is not None, "only a job with a wait topic has a relay"  # noqa: S101 -- invariant
+        copy = OutgoingMessage(delivery.body, delivery.headers, delivery.key)
+        is_due = self._wait_source.next_step(delivery) is None
+        return Publish(copy, self.returning if is_due else self._wait_source.renewing)
+
+    async def _prepare(
+        self, connection: PubSubConnection, policy: Policy, subscription: str
+    ) -> SubscriptionSettings | None:
+        settings = await super()._prepare(connection, policy, subscription)
+        if self.wait_topic is not None:
+            await self.wait_topic.refresh()
+        self.warn_of_delays(settings, policy)
+        return settings
+
+    def warn_of_delays(self, settings: SubscriptionSettings | None, policy: Policy) -> None:
+        """Warn if the wait topic is unfit, or if the policy has delays that can wait neither there nor in a worker."""
+        topic = self.wait_topic
+        problem = self.without_wait_topic if topic is None else topic.retry_problem
+        if policy.max_attempts is None:
+            problem = "the job has max_attempts=None; give it a limit"
+        elif problem is None and settings is not None and settings.ordered:
+            problem = (
+                f"{self.subscription!r} keeps the order of each key; create it again without ordering, or publish "
+                "without keys"
+            )
+        if problem is None:
+            return
+
+        longest = longest_delay(policy)
+        if longest > self._facts.max_lease:
+            warning = (
+                f"its retries ask for delays of up to {longest:g} s, but get at most max_lease="
+                f"{self._facts.max_lease:g} s. They cannot wait on the server, because {problem}"
+            )
+        elif topic is not None and topic.retry_problem is not None and self._needs_wait_topic(topic, longest):
+            warning = self._holding_warning(topic.retry_problem)
+        else:
+            return
+        if warning != self._latest_delay_warning:
+            self._latest_delay_warning = warning
+            log.warning("%s: %s", self.name, warning, extra=log_fields(self.name))
+
+    @staticmethod
+    def _needs_wait_topic(topic: WaitTopic, longest: float) -> bool:
+        """Return whether a wait topic's problem deserves a warning before any retry has met it."""
+        if topic.is_missing:  # The job was set up by a version without wait topics, and works as it did.
+            return False
+        return topic.is_unfit or longest > LONGEST_KEEP
+
+    @staticmethod
+    def _holding_warning(problem: str) -> str:
+        return f"its retries wait in the worker, where a restart forgets their delays and attempts, because {problem}"
 
     # --- the dead-letter policy
 
@@ -167,6 +332,7 @@ class JobSource(PubSubSource):
             self._facts = attrs.evolve(self._facts, cap=settings.max_attempts)
             self._operators_topic = self.operators_topic(settings, policy)
             self._retry_policy = settings.retry_policy
+            self._keeps_order = settings.ordered
         warning = self.limit_warning(settings, policy.max_attempts)
         if warning is not None and warning != self._latest_warning:
             self._latest_warning = warning

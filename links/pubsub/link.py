@@ -497,11 +497,14 @@ class PubSubLink(Link[bytes]):
         """Read the stream and maintain the buffer. Cancellation: shielded until `close` finishes or times out."""
         with trio.CancelScope(shield=True):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._read)
-                nursery.start_soon(self._maintain_buffer)
-                nursery.start_soon(self._control_flow)
+                for task in self._background_tasks():
+                    nursery.start_soon(task)
                 await self._closed.wait()
                 nursery.cancel_scope.cancel()
+
+    def _background_tasks(self) -> list[Callable[[], Any]]:
+        """Return the async functions that run for as long as the link is open."""
+        return [self._read, self._maintain_buffer, self._control_flow]
 
     @trio.lowlevel.enable_ki_protection
     async def _read(self) -> None:

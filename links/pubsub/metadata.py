@@ -22,7 +22,7 @@ class PublishedAt(int):
 
 
 def publish_time(delivery: Delivery[Any]) -> datetime:
-    """Return the time at which Pub/Sub accepted a message. It is the same on every attempt.
+    """Return the time at which Pub/Sub accepted a message. A job's retry that has waited on the server is a new one.
 
     Args:
         delivery: A delivery from a Pub/Sub source.

@@ -15,7 +15,7 @@ from links.pubsub.topology import get_resource, lacks_permission, lacks_subscrip
 from links.pubsub.wire import GET_TOPIC, raw
 from settlement.delivery import NO_HEADERS, OutgoingMessage
 
-__all__ = ["PubSubPublisher"]
+__all__ = ["PubSubPublisher", "to_protobuf"]
 
 _MESSAGE = raw("PubsubMessage")
 
@@ -37,6 +37,7 @@ class PubSubPublisher(Publisher):
     """
 
     _pipelines_keys = True
+    _encode = staticmethod(encode)
 
     def __init__(self, broker: BaseBroker, name: str, topic: str) -> None:
         self.broker = self._broker = broker
@@ -115,11 +116,11 @@ class PubSubPublisher(Publisher):
 
     @trio.lowlevel.enable_ki_protection
     async def _start_publish(self, message: OutgoingMessage) -> Callable[[], Awaitable[str]]:
-        encoded = _to_protobuf(encode(message, self.name))
+        encoded = to_protobuf(self._encode(message, self.name))
         await self._broker.until_up()
         return await self._broker.sender.publish(self.topic, encoded)
 
 
-def _to_protobuf(fields: Fields) -> Any:
+def to_protobuf(fields: Fields) -> Any:
     """Build a `PubsubMessage`. None skips a field, which is faster than setting it to an empty value."""
     return _MESSAGE(data=fields.data, attributes=fields.attributes or None, ordering_key=fields.ordering_key or None)

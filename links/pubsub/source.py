@@ -247,6 +247,10 @@ class PubSubSource(Source[bytes]):
     def _link_factory(self, policy: Policy) -> Callable[..., PubSubLink]:  # noqa: ARG002 -- for overrides
         return PubSubLink
 
+    def _may_stream(self) -> bool:
+        """Return whether a link may open a stream now. The link asks again about every second."""
+        return True
+
     def _link(
         self,
         connection: PubSubConnection,
@@ -270,7 +274,7 @@ class PubSubSource(Source[bytes]):
 
         def initial_request() -> Any:
             nonlocal client_id
-            if (allowance := flow.start_stream(trio.current_time())) is None:
+            if not self._may_stream() or (allowance := flow.start_stream(trio.current_time())) is None:
                 return None
             messages, size = allowance
             if outstanding.held:  # the allowance excludes them, so they must not be transferred and counted again

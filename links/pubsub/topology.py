@@ -6,8 +6,8 @@ https://cloud.google.com/pubsub/docs/reference/rpc/google.pubsub.v1#subscription
 from __future__ import annotations
 
 import math
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final
 
 import attrs
@@ -40,6 +40,7 @@ __all__ = [
     "create_missing",
     "create_subscription",
     "create_topic",
+    "create_with_longest_retention",
     "get_resource",
     "lacks_permission",
     "lacks_subscription",
@@ -57,6 +58,7 @@ _ADVICE_TIMEOUT: Final = 10.0
 _CREATE: Final = "check the name and project ID, or create it with `trio-settlement create` or create_with_topic="
 _LONGEST_RETENTION: Final = 31 * 24 * 3600
 """The most seconds for which a subscription can keep a message. The default is 7 days."""
+_DEFAULT_RETENTION: Final = 7 * 24 * 3600
 _PAGE_SIZE: Final = 1_000
 _MAX_PAGES: Final = 1_000
 """The most pages of a listing to read, in case it never ends. A topic has at most 10,000 subscriptions."""
@@ -77,6 +79,8 @@ class SubscriptionSettings:
         detached: Whether it has been detached from that topic.
         filter: The expression that a message must match to be kept, or an empty string.
         pushes: Whether Pub/Sub sends its messages to an endpoint, a table or a bucket, so that nobody can pull them.
+        labels: Its labels.
+        lifetime: The seconds for which a message is sure to be kept, even if the subscription is not used.
     """
 
     max_attempts: int | None
@@ -89,6 +93,8 @@ class SubscriptionSettings:
     detached: bool = attrs.field(default=False, kw_only=True)
     filter: str = attrs.field(default="", kw_only=True)
     pushes: bool = attrs.field(default=False, kw_only=True)
+    labels: Mapping[str, str] = attrs.field(factory=dict[str, str], kw_only=True, hash=False)
+    lifetime: float = attrs.field(default=_DEFAULT_RETENTION, kw_only=True)
 
     @property
     def retry_policy(self) -> Backoff | None:
@@ -140,6 +146,8 @@ def settings_of(response: Any) -> SubscriptionSettings:
         response.bigquery_config.table,
         response.cloud_storage_config.bucket,
     )
+    retention = response.message_retention_duration.seconds or _DEFAULT_RETENTION
+    expiration = response.expiration_policy.ttl.seconds or math.inf
     return SubscriptionSettings(
         max_attempts,
         response.dead_letter_policy.dead_letter_topic,
@@ -151,6 +159,8 @@ def settings_of(response: Any) -> SubscriptionSettings:
         detached=response.detached,
         filter=response.filter,
         pushes=any(destinations),
+        labels=dict(response.labels),
+        lifetime=min(retention, expiration),
     )
 
 
@@ -255,13 +265,21 @@ async def create_subscription(
     *,
     ordered: bool,
     retention: int | None = None,
+    backoff: tuple[int, int] | None = None,
+    labels: Mapping[str, str] | None = None,
 ) -> None:
     """Create a subscription unless it exists. It keeps messages for `retention` seconds, or Pub/Sub's default.
+
+    `backoff` is the minimum and the maximum of its retry policy, in seconds.
 
     Raises `LinkRefused` or `LinkBroken`. Cancellation: it may have been created.
     """
     policy = None if declared is None else _policy(declared)
     duration = None if retention is None else Duration(seconds=retention)
+    retry_policy = None
+    if backoff is not None:
+        minimum, maximum = (Duration(seconds=each) for each in backoff)
+        retry_policy = raw("RetryPolicy")(minimum_backoff=minimum, maximum_backoff=maximum)
     create_request = CREATE_SUBSCRIPTION.request(
         name=subscription,
         topic=topic,
@@ -269,6 +287,8 @@ async def create_subscription(
         enable_message_ordering=ordered,
         dead_letter_policy=policy,
         message_retention_duration=duration,
+        retry_policy=retry_policy,
+        labels=labels,
         expiration_policy=raw("ExpirationPolicy")(),  # without a TTL, it never expires
     )
     get_request = GET_SUBSCRIPTION.request(subscription=subscription)
@@ -282,14 +302,22 @@ async def create_dead_letter_subscription(
 
     Raises `LinkRefused` or `LinkBroken`. Cancellation: it may have been created.
     """
-    create = partial(create_subscription, connection, subscription, topic, None, deadline, ordered=ordered)
+
+    async def create(retention: int | None) -> None:
+        await create_subscription(connection, subscription, topic, None, deadline, ordered=ordered, retention=retention)
+
+    await create_with_longest_retention(subscription, create)
+
+
+async def create_with_longest_retention(subscription: str, create: Callable[[int | None], Awaitable[None]]) -> None:
+    """Call `create` with the longest retention, and again with None if that is refused. Cancellation: as for it."""
     try:
-        await create(retention=_LONGEST_RETENTION)
+        await create(_LONGEST_RETENTION)
     except LinkRefused as error:
         if status_of(error) != "INVALID_ARGUMENT":
             raise
-        await create()  # Google's emulator refuses that retention.
-        log.info("subscription %r keeps dead letters only for the default time: %s", subscription, error)
+        await create(None)  # Google's emulator refuses that retention.
+        log.info("subscription %r keeps its messages only for the default time: %s", subscription, error)
 
 
 async def _get_or_create(

@@ -87,11 +87,11 @@ async def test_delays_are_cut_to_max_lease_but_may_add_up_to_more(fast_clock, em
     assert "shortened to 15 s" in caplog.text
 
 
-async def test_the_count_and_the_order_outlast_a_lost_lease(fast_clock, embedded, address):
+async def test_the_count_the_delay_and_the_order_outlast_a_lost_lease(fast_clock, embedded, address):
     shop = Shop(embedded, address, source={"create_with_topic": "orders", "ack_deadline": 10})
 
     async def handler(delivery):
-        return RetryAfter(3000) if delivery.message == 0 else None
+        return RetryAfter(60) if delivery.message == 0 else None
 
     shop.handle(handler, max_attempts=2)
     await shop.publish([0, 1], key=lambda _: "ada")
@@ -103,11 +103,13 @@ async def test_the_count_and_the_order_outlast_a_lost_lease(fast_clock, embedded
         fast_clock.jump(11)
         await until(lambda: not shop.size("orders"))
     assert shop.calls == [(0, 1), (0, 2), (1, 1)]
+    assert shop.times[1] >= shop.times[0] + 60
 
 
-async def test_a_drain_returns_a_waiting_retry(shop):
+async def test_without_a_wait_topic_a_drain_returns_a_waiting_retry(shop):
     shop.handle(fail, on_error=RetryAfter(3000))
     await shop.publish([7])
+    shop.remove_wait_topic()
     async with shop.app.open() as runtime:
         await runtime.wait_for("orders", delayed=1)
     assert runtime.ledger("orders").received == 1
@@ -148,12 +150,13 @@ async def test_a_waiting_retry_holds_up_only_its_own_key(embedded, address):
     assert sorted(shop.calls) == [(0, 1), (20, 1), (21, 1), (22, 1)]
 
 
-async def test_a_thousand_retries_hold_up_nothing_and_health_reports_more(shop):
+async def test_a_thousand_kept_retries_hold_up_nothing_and_health_reports_more(shop):
     async def handler(delivery):
         return RetryAfter(3000) if delivery.message else None
 
     shop.handle(handler, concurrency=8)
     await shop.publish([1] * 1000 + [0] * 20)
+    shop.remove_wait_topic()
     async with shop.app.open() as runtime:
         await until(lambda: runtime.ledger("orders").acked == 20, within=25)
         assert not runtime.health().degraded

@@ -15,6 +15,7 @@ from typing import Any, Final
 import pytest
 import trio
 
+from links import due_times
 from links.pubsub import asyncio_bridge, connection
 from links.pubsub.embedded import service
 from links.pubsub.link import PubSubLink
@@ -73,7 +74,7 @@ class FastClock(trio.abc.Clock):
 
 @pytest.fixture
 def fast_clock(monkeypatch: pytest.MonkeyPatch) -> FastClock:
-    """Put trio, the asyncio loop and the embedded service on one `FastClock`. Must be an argument of the test."""
+    """Put trio, asyncio, due times and the embedded service on one `FastClock`. Must be an argument of the test."""
     clock, epoch = FastClock(), time.time()
 
     class Selector(selectors.DefaultSelector):
@@ -86,6 +87,7 @@ def fast_clock(monkeypatch: pytest.MonkeyPatch) -> FastClock:
 
     monkeypatch.setattr(asyncio_bridge, "SelectorEventLoop", lambda: ThreadLoop(Selector()))
     monkeypatch.setattr(service, "time", SimpleNamespace(time=lambda: epoch + clock.now))
+    monkeypatch.setattr(due_times, "wall_time", lambda: epoch + clock.now)
     for owner, name in [
         (connection, "_ready"),
         (connection.PubSubConnection, "call"),

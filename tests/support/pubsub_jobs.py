@@ -56,6 +56,11 @@ class Shop:
             self.store.create_topic(raw("Topic")(name=topic))
             self.store.create_subscription(raw("Subscription")(name=full_name("subscription", name), topic=topic))
 
+    def remove_wait_topic(self):
+        """Leave only what version 0.4.0 creates."""
+        self.store.delete_subscription(full_name("subscription", "orders.wait"))
+        self.store.delete_topic(full_name("topic", "orders.wait"))
+
     def set_policy(self, limit, topic):
         self.add_queue("orders")
         self.add_queue(topic)
