@@ -5,10 +5,10 @@ import sys
 import pytest
 
 from links.pubsub import source
-from tests.support.pubsub_clock import fast_clock
+from tests.support.pubsub_clock import calendar, fast_clock
 from tests.support.pubsub_fixtures import address, embedded, emulator, emulator_or_none, service
 
-__all__ = ["address", "embedded", "emulator", "emulator_or_none", "fast_clock", "service"]
+__all__ = ["address", "calendar", "embedded", "emulator", "emulator_or_none", "fast_clock", "service"]
 
 
 @pytest.fixture(autouse=True)

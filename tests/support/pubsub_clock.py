@@ -21,7 +21,7 @@ from links.pubsub.embedded import service
 from links.pubsub.link import PubSubLink
 from tests.support.waiting import Pace
 
-__all__ = ["FastClock", "fast_clock"]
+__all__ = ["Calendar", "FastClock", "calendar", "fast_clock"]
 
 SPEED: Final = 20.0
 STEP: Final = 0.005
@@ -96,3 +96,25 @@ def fast_clock(monkeypatch: pytest.MonkeyPatch) -> FastClock:
     ]:
         monkeypatch.setattr(owner, name, clock.at_normal_speed(getattr(owner, name)))
     return clock
+
+
+class Calendar:
+    """The time of day of the embedded service and of due times. Advance it only while no worker is running."""
+
+    def __init__(self) -> None:
+        self._ahead = 0.0
+
+    def time(self) -> float:
+        return time.time() + self._ahead
+
+    def advance(self, seconds: float) -> None:
+        self._ahead += seconds
+
+
+@pytest.fixture
+def calendar(monkeypatch: pytest.MonkeyPatch) -> Calendar:
+    """Let a test skip hours or days between two runs of an app."""
+    calendar = Calendar()
+    monkeypatch.setattr(service, "time", calendar)
+    monkeypatch.setattr(due_times, "wall_time", calendar.time)
+    return calendar

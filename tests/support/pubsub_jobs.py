@@ -7,7 +7,7 @@ from links.pubsub import PubSubBroker
 from links.pubsub.wire import raw
 from settlement import Backoff
 from tests.support.pubsub_fixtures import PROJECT, full_name
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 
 async def fail(delivery):
@@ -15,14 +15,15 @@ async def fail(delivery):
 
 
 class Shop:
-    def __init__(self, embedded, address, *, source=None, **options):
+    def __init__(self, embedded, address, *, source=None, close_timeout=PATIENCE, max_restarts=5, **options):
+        self.address = address
         self.embedded = embedded
         self.store = embedded.service.store
         broker = PubSubBroker(PROJECT, emulator=address)
         if source is not None:
             options["source"] = broker.subscription("orders", **source)
         self.job = Job("orders", int, **options)
-        self.app = App(broker, grace=0.01)
+        self.app = App(broker, grace=0.01, close_timeout=close_timeout, max_restarts=max_restarts)
         self.calls = []
         self.times = []
 
@@ -46,6 +47,16 @@ class Shop:
 
     def size(self, name):
         return self.embedded.size(full_name("subscription", name))
+
+    def messages(self, name):
+        return [entry.message for entry in self._entries(name)]
+
+    def deliveries(self, name):
+        """Return how often each message of a subscription has been delivered."""
+        return [entry.attempt for entry in self._entries(name)]
+
+    def _entries(self, name):
+        return self.store.subscription(full_name("subscription", name))._entries.values()
 
     def config(self, name="orders"):
         return self.store.subscription(full_name("subscription", name)).config

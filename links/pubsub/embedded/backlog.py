@@ -2,7 +2,8 @@
 
 This follows Pub/Sub's documentation, and Google's emulator for undocumented details. A message is redelivered after a
 nack or an expired deadline. With a dead-letter policy, it is dead-lettered once it reaches the retry limit. With
-message ordering, all later messages of its key are redelivered after it, even acknowledged ones.
+message ordering, all later messages of its key are redelivered after it, even acknowledged ones. A message that
+is older than the subscription's retention is deleted instead of being delivered.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ __all__ = ["Backlog", "BacklogEntry", "Consumer"]
 _INVALID: Final = "PERMANENT_FAILURE_INVALID_ACK_ID"
 _PADDING: Final = "x" * 150
 """The filler that makes the embedded service's ack IDs about as long as real ones."""
+_DEFAULT_RETENTION: Final = 7 * 24 * 3600
 _MAX_DOUBLINGS: Final = 30
 """The limit on the exponent of the retry backoff, which would otherwise overflow a float."""
 
@@ -77,6 +79,7 @@ class BacklogEntry:
         message: The protobuf message.
         size: Its size in bytes.
         key: The state of its ordering key, or None if it has no key or ordering is disabled.
+        published: When it was published.
         attempt: The number of deliveries so far.
         ack_id: The ack ID of the latest delivery.
         deadline: When the lease expires.
@@ -88,6 +91,7 @@ class BacklogEntry:
     message: Any
     size: int
     key: _Key | None
+    published: float
     attempt: int = 0
     ack_id: str = ""
     deadline: float = 0.0
@@ -139,14 +143,14 @@ class Backlog:
         """The number of leased messages."""
         return sum(entry.state is _State.LEASED for entry in self._entries.values())
 
-    def add(self, messages: Iterable[tuple[Any, int]]) -> None:
+    def add(self, messages: Iterable[tuple[Any, int]], now: float) -> None:
         """Add published messages, given as `(message, size)` pairs."""
         ordered = self.config.enable_message_ordering
         for message, size in messages:
             key = None
             if ordered and message.ordering_key:
                 key = self._keys.setdefault(message.ordering_key, _Key())
-            entry = self._entries[message.message_id] = BacklogEntry(message, size, key)
+            entry = self._entries[message.message_id] = BacklogEntry(message, size, key, now)
             if key is not None:
                 key.entries.append(entry)
                 if any(each.state is _State.DELAYED for each in key.entries):
@@ -160,9 +164,14 @@ class Backlog:
         taken: list[BacklogEntry] = []
         skipped: list[tuple[BacklogEntry, int]] = []
         limit = int(min(limit, consumer.max_messages - consumer.leased))
+        oldest = now - (self.config.message_retention_duration.seconds or _DEFAULT_RETENTION)
         while self._ready and len(taken) < limit and consumer.bytes < consumer.max_bytes:
             entry, generation = self._ready.popleft()
             if entry.state is not _State.READY or entry.generation != generation:
+                continue
+            if entry.published < oldest:
+                entry.state = _State.DONE
+                self._remove(entry)
                 continue
             key = entry.key
             if key is not None:

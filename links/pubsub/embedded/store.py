@@ -82,7 +82,7 @@ class Store:
             message.message_id = str(next(self._message_ids))
             message.publish_time.FromNanoseconds(int(now * 1e9))
         for each in self.subscriptions_of(name):
-            each.add(zip(messages, sizes, strict=True))
+            each.add(zip(messages, sizes, strict=True), now)
         return [message.message_id for message in messages]
 
     # --- subscriptions
