@@ -303,7 +303,9 @@ class Runtime:
                 self._paused_by_program.discard(name)
             self._update_pause(name)
 
-        names = self._subscriptions if name is None else [name]
+        names = [*self._subscriptions] if name is None else [name]
+        if name is None and paused:  # An optional relay goes on, or resuming its job by name would not be enough.
+            names = [running.subscription.name for running in self._essential]
         for each in names:
             self._named(each)  # to raise its error in the caller's thread
             self._call_in_trio(partial(request, each))

@@ -58,9 +58,10 @@ class WaitSource(PubSubSource):
         left = 0.0 if value is None else self._due_times.time_left(delivery, value)
         age = due_times.wall_time() - publish_time(delivery).timestamp()
         settings = self.wait_topic.settings
-        if settings is None:
-            return decide_waiting(left, age, math.inf, has_backoff=False)
-        return decide_waiting(left, age, settings.lifetime, has_backoff=has_backoff(settings))
+        retention = math.inf  # A copy that the subscription would not receive must not replace the message.
+        if settings is not None and self.wait_topic.keeps_copies(settings):
+            retention = settings.lifetime
+        return decide_waiting(left, age, retention, has_backoff=settings is not None and has_backoff(settings))
 
     async def read(self, connection: PubSubConnection) -> bool:
         """Read the subscription's settings, and return whether Pub/Sub answered. Cancellation: has no effect."""

@@ -174,6 +174,7 @@ class WaitTopic(CopyPublisher):
             self.is_missing = True
             self.is_unreadable = False
             self.problem = f"{self.subscription!r} does not exist; run `trio-settlement create`"
+            self.retry_problem = self.problem
             return
         self.note(settings)
 
@@ -195,9 +196,14 @@ class WaitTopic(CopyPublisher):
         else:
             self.settings = settings
             self.problem = self._settings_problem(settings)
+        self.retry_problem = self.problem or self.retry_problem
+
+    def keeps_copies(self, settings: SubscriptionSettings) -> bool:
+        """Return whether a wait subscription with these settings receives whatever is published to this topic."""
+        return not (topic_problem(self.subscription, settings, self.topic) or settings.filter or settings.pushes)
 
     def _settings_problem(self, settings: SubscriptionSettings) -> str | None:
-        if topic_problem(self.subscription, settings, self.topic) or settings.filter or settings.pushes:
+        if not self.keeps_copies(settings):
             return (
                 f"{self.subscription!r} does not keep every message of topic {self.topic!r} for the workers to pull; "
                 "once it is empty, delete it and run `trio-settlement create`"

@@ -54,6 +54,7 @@ def describe(transport: str) -> dict[str, dict[str, str]]:
         app.handle(job)(lambda _delivery: None)
         subscription = app.subscription(job)
         creations = broker.creations(subscription.source, subscription.policy)
+        creations = [each for each in creations if not getattr(each, "optional", False)]  # Releases lack the field.
         names[job.name] = {
             "publishes to": broker.job_queue(job.name, job.source, **job.options).publisher.name,
             "consumes": subscription.source.name,

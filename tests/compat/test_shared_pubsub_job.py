@@ -1,4 +1,4 @@
-"""A worker process of version 0.3.0 and a current worker share a job on Pub/Sub."""
+"""A worker process of an earlier version and a current worker share a job on Pub/Sub."""
 
 import os
 import sys
@@ -7,8 +7,10 @@ from functools import partial
 import pytest
 import trio
 
+from actors import open_runtime
+from actors.supervision.stored_delay_relay import relay_subscriptions
 from links.pubsub import EmbeddedPubSub
-from settlement import Retry
+from settlement import Retry, RetryAfter
 from tests.support.pubsub_jobs import Shop
 from tests.support.releases import unpack
 from tests.support.waiting import until
@@ -77,4 +79,30 @@ async def test_both_finish_jobs_and_the_next_start_raises_the_limit_again(tmp_pa
         assert shop.size("orders.dead") == 10
         await shop.finish()
         assert shop.policy == (25, "orders.dead")
+        nursery.cancel_scope.cancel()
+
+
+async def test_version_0_4_0_handles_what_a_current_relay_returns(tmp_path):
+    embedded = EmbeddedPubSub()
+    output = tmp_path / "calls"
+    (tmp_path / "go").touch()
+
+    async def handler(delivery):
+        return RetryAfter(1)
+
+    async with embedded.serve() as address, trio.open_nursery() as nursery:
+        shop = Shop(embedded, address)
+        shop.handle(handler, max_attempts=50)
+        await shop.publish([1, 2, 3])
+        async with shop.app.open():
+            await until(lambda: len(shop.calls) >= 3)
+        assert shop.size("orders.wait") == 3
+
+        environment = {**os.environ, "PYTHONPATH": str(unpack("0634e5d9"))}
+        command = [sys.executable, "-c", WORKER, address]
+        with output.open("w") as file:
+            await nursery.start(partial(trio.run_process, command, cwd=tmp_path, env=environment, stdout=file))
+        async with open_runtime(*relay_subscriptions([shop.app.subscription(shop.job)])):
+            await until(lambda: not shop.size("orders.wait") and not shop.size("orders"))
+        assert set(output.read_text().split()) == {"1", "2", "3"}
         nursery.cancel_scope.cancel()

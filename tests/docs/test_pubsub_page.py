@@ -9,6 +9,7 @@ pytest.importorskip("google.pubsub_v1", reason="google-cloud-pubsub is not insta
 from actors import open_runtime
 from links.pubsub import EmbeddedPubSub, PubSubBroker
 from settlement.pubsub import CAP_RANGE
+from settlement.pubsub_jobs import LONGEST_KEEP
 from tests.support.manual_pages import Page
 from tests.support.programs import python
 
@@ -36,3 +37,7 @@ async def test_the_subscription_runs_without_warnings(capsys, caplog):
 
 def test_the_range_of_retry_limits_matches_the_code():
     assert f"{CAP_RANGE[0]} to {CAP_RANGE[-1]} attempts" in PAGE.text
+
+
+def test_the_cost_of_a_days_wait_matches_the_code():
+    assert f"costs {86_400 / LONGEST_KEEP:,.0f} deliveries" in " ".join(PAGE.text.split())

@@ -91,7 +91,7 @@ async def test_the_count_the_delay_and_the_order_outlast_a_lost_lease(fast_clock
     shop = Shop(embedded, address, source={"create_with_topic": "orders", "ack_deadline": 10})
 
     async def handler(delivery):
-        return RetryAfter(60) if delivery.message == 0 else None
+        return RetryAfter(3000) if delivery.message == 0 else None
 
     shop.handle(handler, max_attempts=2)
     await shop.publish([0, 1], key=lambda _: "ada")
@@ -101,9 +101,12 @@ async def test_the_count_the_delay_and_the_order_outlast_a_lost_lease(fast_clock
         embedded.end_streams()
         await trio.sleep(1)
         fast_clock.jump(11)
+        await until(lambda: shop.deliveries("orders")[0] > 1)
+        await trio.sleep(0.5)
+        fast_clock.jump(3000)
         await until(lambda: not shop.size("orders"))
     assert shop.calls == [(0, 1), (0, 2), (1, 1)]
-    assert shop.times[1] >= shop.times[0] + 60
+    assert shop.times[1] >= shop.times[0] + 3000
 
 
 async def test_without_a_wait_topic_a_drain_returns_a_waiting_retry(shop):

@@ -1,6 +1,8 @@
 """Under an app, a message carries its due time and its attempt, and long delays wait in the job's wait topic."""
 
 import logging
+import os
+import sys
 from datetime import UTC, datetime
 
 import pytest
@@ -8,6 +10,7 @@ import trio
 
 from actors import App, Job
 from actors.admin import check
+from actors.app.app import inventory_of_app
 from links import due_times
 from links.errors import PublishNotAccepted
 from links.pubsub import PubSubBroker, wait_source
@@ -15,6 +18,7 @@ from links.pubsub.wire import raw
 from settlement import Backoff, RetryAfter, pubsub_jobs
 from settlement.attempts import RETRY_HEADER
 from settlement.due_times import DUE_HEADER, encode_due
+from tests.support.programs import ROOT
 from tests.support.pubsub_fixtures import PROJECT, full_name, new_name
 from tests.support.pubsub_jobs import Shop, fail
 from tests.support.waiting import PATIENCE, until
@@ -333,3 +337,28 @@ async def test_a_purge_with_the_workers_stopped_leaves_nothing(calendar, shop):
     await shop.publish([0])
     await shop.finish()
     assert shop.calls[2:] == [(0, 1)]
+
+
+async def test_resuming_a_job_by_name_after_pausing_all_lets_its_delayed_messages_run(shop):
+    shop.handle(succeed)
+    async with shop.app.open(create=True) as runtime:
+        runtime.pause()
+        await shop.app.publish(shop.job, 7, delay=0.01)
+        runtime.resume("orders")
+        await until(lambda: shop.calls)
+
+
+@pytest.mark.slow
+async def test_the_commands_need_no_name_for_the_only_job_and_can_delay_it(shop, address, tmp_path):
+    (tmp_path / "program.py").write_text(
+        "from actors import App, Job\n"
+        "from links.pubsub import PubSubBroker\n"
+        f"app = App(PubSubBroker('shop', emulator={address!r}))\n"
+        "app.handle(Job('orders', int))(print)\n"
+    )
+    shop.handle(succeed)
+    await shop.publish([])
+    command = [sys.executable, "-m", "actors.cli", "publish", "program:app", "orders", "7", "--delay", "2h"]
+    await trio.run_process(command, cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)}, capture_stdout=True)
+    assert (shop.size("orders"), shop.size("orders.wait")) == (0, 1)
+    assert [each.name for each in inventory_of_app(shop.app).subscriptions] == ["orders"]

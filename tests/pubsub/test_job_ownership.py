@@ -3,6 +3,7 @@
 import os
 import re
 import sys
+import time
 
 import pytest
 import trio
@@ -67,7 +68,7 @@ def recreate_topic(shop, name="orders"):
 def give_to_another_service(shop, name="orders"):
     shop.store.delete_subscription(full_name("subscription", name))
     subscribe(shop, name, "theirs")
-    shop.store.publish(full_name("topic", "theirs"), [raw("PubsubMessage")(data=b"7")], 0)
+    shop.store.publish(full_name("topic", "theirs"), [raw("PubsubMessage")(data=b"7")], time.time())
 
 
 def move_to_another_project(shop):
@@ -354,7 +355,7 @@ async def test_a_lookup_that_fails_stops_no_publish(shop, embedded, lookups, ans
 async def test_the_tools_leave_another_services_topic_and_dead_letters_alone(shop, action):
     give_to_another_service(shop)
     shop.set_policy(5, "their-dead")
-    shop.store.publish(full_name("topic", "their-dead"), [raw("PubsubMessage")(data=b"7")], 0)
+    shop.store.publish(full_name("topic", "their-dead"), [raw("PubsubMessage")(data=b"7")], time.time())
     before = state(shop)
     with pytest.raises(LinkRefused, match="belongs to topic"):
         await getattr(DeadLetters(shop.app.subscription(shop.job)), action)(Filter(ids=["1"]))

@@ -101,13 +101,19 @@ async def test_create_keeps_dead_letters_for_31_days_and_prints_the_grants(shop,
     assert shop.config("orders.dead").message_retention_duration.ToTimedelta().days == 31
     assert shop.policy == (25, "orders.dead")
 
-    stub = 'gcloud() { if [ "$1" = projects ]; then echo 42; else echo "$@"; fi; }'
+    stub = 'worker=me; gcloud() { if [ "$1" = projects ]; then echo 42; else echo "$@"; fi; }'
     advice = [line for line in done.stdout.decode().splitlines() if line.startswith(" ")]
     shell = await trio.run_process(["sh", "-ec", "\n".join([stub, *advice])], capture_stdout=True)
     grant = "--member=serviceAccount:service-42@gcp-sa-pubsub.iam.gserviceaccount.com --role=roles/pubsub"
+    own = "--member=me --role=roles/pubsub"
     assert shell.stdout.decode().splitlines() == [
         f"pubsub topics add-iam-policy-binding projects/shop/topics/orders.dead {grant}.publisher",
         f"pubsub subscriptions add-iam-policy-binding projects/shop/subscriptions/orders {grant}.subscriber",
+        f"pubsub topics add-iam-policy-binding projects/shop/topics/orders.wait {own}.publisher",
+        f"pubsub subscriptions add-iam-policy-binding projects/shop/subscriptions/orders.wait {own}.subscriber",
+        f"pubsub subscriptions add-iam-policy-binding projects/shop/subscriptions/orders.wait {own}.viewer",
+        f"pubsub topics add-iam-policy-binding projects/shop/topics/orders {own}.publisher",
+        f"pubsub topics add-iam-policy-binding projects/shop/topics/orders {own}.viewer",
     ]
 
 

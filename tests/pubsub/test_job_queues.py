@@ -36,6 +36,7 @@ async def test_a_job_runs_once_it_has_been_created(service):
                 pass
     dead = f"{name}.dead"
     expected = [("topic", dead), ("subscription to topic", dead), ("topic", name), ("subscription", name)]
+    expected += [("topic", f"{name}.wait"), ("subscription", f"{name}.wait")]
     assert await create(subscription) == expected
     assert await check(subscription) == []
     async with open_runtime(subscription):
