@@ -146,7 +146,10 @@ class PubSub(Server):
             yield
 
     def count(self, queue):
-        return self._embedded.size(f"projects/{PUBSUB_PROJECT}/subscriptions/{queue}")
+        """Count a queue's messages, including those in its wait subscription."""
+        name = f"projects/{PUBSUB_PROJECT}/subscriptions/{queue}"
+        waiting = self._embedded.service.store.subscriptions.get(f"{name}.wait", ())
+        return self._embedded.size(name) + len(waiting)
 
     @asynccontextmanager
     async def refusing(self, _jobs):

@@ -354,7 +354,7 @@ async def test_the_commands_need_no_name_for_the_only_job_and_can_delay_it(shop,
         "from actors import App, Job\n"
         "from links.pubsub import PubSubBroker\n"
         f"app = App(PubSubBroker('shop', emulator={address!r}))\n"
-        "app.handle(Job('orders', int))(print)\n"
+        "app.add(Job('orders', int))\n"
     )
     shop.handle(succeed)
     await shop.publish([])

@@ -220,7 +220,7 @@ async def test_a_worker_leaves_a_subscription_that_another_service_has_taken_bet
         shop.config().topic = full_name("topic", "theirs")
         embedded.service.end_streams()
         await until(lambda: "belongs to topic" in str(runtime.health().problems))
-        assert embedded.service.streams == 0
+        assert not embedded.service._waiting[full_name("subscription", "orders")]  # The relay has a stream too.
 
 
 # --- publishing
