@@ -358,7 +358,7 @@ async def test_the_commands_need_no_name_for_the_only_job_and_can_delay_it(shop,
     )
     shop.handle(succeed)
     await shop.publish([])
-    command = [sys.executable, "-m", "actors.cli", "publish", "program:app", "orders", "7", "--delay", "2h"]
+    command = [sys.executable, "-m", "actors.cli", "publish", "program:app", "7", "--delay", "2h"]
     await trio.run_process(command, cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)}, capture_stdout=True)
     assert (shop.size("orders"), shop.size("orders.wait")) == (0, 1)
     assert [each.name for each in inventory_of_app(shop.app).subscriptions] == ["orders"]
