@@ -122,10 +122,13 @@ class Kept:
     Attributes:
         delay: The seconds until the link delivers the message again.
         counted: Whether the next delivery has a higher attempt.
+        returns: Whether the link settles the message as *modified* after the delay, so that the broker counts the
+            attempt and redelivers it. False by default.
     """
 
     delay: float
     counted: bool
+    returns: bool = attrs.field(default=False, kw_only=True)
 
     def __str__(self) -> str:
         return f"kept for {self.delay:g} s{'' if self.counted else ', uncounted'}"
@@ -244,7 +247,14 @@ def postpone(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[Settle
 
 
 def keeping(
-    plan: Plan[SettlementAction], retry: Kept, facts: Facts, *, copies: bool, native: bool, requeues: bool
+    plan: Plan[SettlementAction],
+    retry: Kept,
+    facts: Facts,
+    *,
+    copies: bool,
+    native: bool,
+    requeues: bool,
+    max_delay: float = _HOLD.max_delay,
 ) -> Plan[SettlementAction]:
     """Make a plan independent of a copy or a delay that the queue may not take, by keeping the message instead.
 
@@ -255,12 +265,14 @@ def keeping(
         copies: Whether a retry copy may be tried.
         native: Whether the broker may be asked to delay the message.
         requeues: Whether the message may be returned to its queue at all.
+        max_delay: The most seconds for which a message is kept, unless the source has `Hold`, which sets its own.
     """
     if plan.verb is None or plan.line not in (FinalStatus.RETRIED, FinalStatus.DELAYED):
         return plan
 
-    hold = facts.delays if isinstance(facts.delays, Hold) else _HOLD
-    kept = Kept(min(retry.delay, hold.max_delay), retry.counted)
+    if isinstance(facts.delays, Hold):
+        max_delay = facts.delays.max_delay
+    kept = Kept(min(retry.delay, max_delay), retry.counted)
     has_copy = any(isinstance(step, Publish) for step in (*plan.before, *plan.after))
     is_native = isinstance(plan.verb, Modified) and plan.verb.deliver_after is not None
     copy_is_ruled_out = has_copy and not copies

@@ -27,6 +27,7 @@ from links.amqp.wire.sections import APPLICATION_PROPERTIES, MESSAGE_ANNOTATIONS
 from links.amqp.wire.values import Undecodable, string, symbol
 from links.errors import LinkBroken, LinkRefused
 from settlement.delivery import Delivery, OutgoingMessage
+from settlement.due_times import DUE_HEADER
 from settlement.failures import FailureRecord
 from settlement.policy import Policy
 
@@ -319,8 +320,10 @@ class AmqpAdmin(QueueAdmin):
         return was_acquired(raw_of(delivery) or b"")
 
     def clears(self, header: str) -> bool:
-        """Return whether a replay removes a header, as it does the retry count and brokers' records of deliveries."""
-        return header == self._broker.retry_header or header.startswith(_HISTORY) or super().clears(header)
+        """Return whether a replay removes a header, as it does the retry count, the due time and brokers' records."""
+        return (
+            header in (self._broker.retry_header, DUE_HEADER) or header.startswith(_HISTORY) or super().clears(header)
+        )
 
     def replayed(self, received: Received[Any], added: Mapping[str, bytes]) -> OutgoingMessage:
         """Convert a dead letter to a new message for this queue, with the headers in `added`.

@@ -11,7 +11,8 @@ from links.amqp.addresses import Address, Queue, Raw, Topic
 from links.amqp.admin import AmqpAdmin
 from links.amqp.connections.base_broker import BaseBroker
 from links.amqp.creating import creations
-from links.amqp.jobs import JobPublisher, JobSource
+from links.amqp.job_publisher import JobPublisher
+from links.amqp.jobs import JobSource
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.source import DEFAULT_DELAYS, AmqpSource
 from links.amqp.vendors.management import Management, management
@@ -65,6 +66,8 @@ class AmqpBroker(BaseBroker):
     Raises:
         ValueError: If an argument is invalid.
     """
+
+    job_options = frozenset({"delay", "due", "priority"})
 
     def queue(
         self,
@@ -214,8 +217,11 @@ class AmqpBroker(BaseBroker):
         source = source or self.queue(name)
         if not isinstance(source, AmqpSource):
             return super().job_queue(name, source, **options)
-        publisher = JobPublisher(self, source.address, is_own=is_own)
-        return JobQueue(JobSource(source, is_own=is_own), publisher, f"{name}.dead")
+        has_priorities = bool(options.get("priority"))
+        publisher = JobPublisher(
+            self, source.address, is_own=is_own, has_priorities=has_priorities, at_most_once=source.at_most_once
+        )
+        return JobQueue(JobSource(source, is_own=is_own, has_priorities=has_priorities), publisher, f"{name}.dead")
 
     def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
         """For the runtime: list the queues to create, the dead-letter queue first; see `links.abc.Broker.creations`.

@@ -11,12 +11,13 @@ from links.abc import Creation, log
 from links.amqp.addresses import Address, Queue, is_qualified
 from links.amqp.connections.base_broker import BaseBroker
 from links.amqp.connections.connection import AmqpConnection
+from links.amqp.jobs import JobSource
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.source import AmqpSource
 from links.amqp.suitability import stream_warning
 from links.amqp.vendors.artemis import artemis_management
 from links.amqp.vendors.management import management
-from links.amqp.vendors.rabbitmq import DEFAULT_DELIVERY_LIMIT, Peer
+from links.amqp.vendors.rabbitmq import DEFAULT_DELIVERY_LIMIT, Peer, has_strict_priorities
 from links.errors import LinkRefused
 from settlement.policy import Policy
 
@@ -31,6 +32,8 @@ At-least-once dead-lettering requires it, and it makes a RabbitMQ policy's lengt
 """
 _KEEPS_EVERYTHING: Final = {**_REFUSES_WHEN_FULL, "x-delivery-limit": -1}
 """The arguments of a RabbitMQ queue that discards no message at a length limit or a delivery limit."""
+_CLASSIC_PRIORITIES: Final = {**_REFUSES_WHEN_FULL, "x-max-priority": 9}
+"""The arguments of a job's classic queue, which has as many priorities as one on Artemis."""
 
 
 def creations(broker: BaseBroker, queue: object, policy: Policy | None) -> list[Creation]:
@@ -50,9 +53,10 @@ def creations(broker: BaseBroker, queue: object, policy: Policy | None) -> list[
     if isinstance(to, AmqpPublisher) and to.reaches(to.address, broker):
         dead = _queue(broker, to.address, _KEEPS_EVERYTHING)
 
+    has_priorities = isinstance(queue, JobSource) and queue.has_priorities
     # Each delay of `Copies` rejects a message that has not failed, which RabbitMQ must not dead-letter.
     if policy is None or not dead or queue.copies:
-        return [*dead, *_queue(broker, queue.address, _KEEPS_EVERYTHING)]
+        return [*dead, *_queue(broker, queue.address, _KEEPS_EVERYTHING, has_priorities=has_priorities)]
     arguments = {
         **_REFUSES_WHEN_FULL,
         "x-delivery-limit": DEFAULT_DELIVERY_LIMIT + (policy.max_attempts or 0),
@@ -60,35 +64,53 @@ def creations(broker: BaseBroker, queue: object, policy: Policy | None) -> list[
         "x-dead-letter-routing-key": dead[0].name,
         "x-dead-letter-strategy": "at-least-once",
     }
-    return [*dead, *_queue(broker, queue.address, arguments)]
+    return [*dead, *_queue(broker, queue.address, arguments, has_priorities=has_priorities)]
 
 
-def _queue(broker: BaseBroker, address: Address, arguments: Mapping[str, object]) -> list[Creation]:
+def _queue(
+    broker: BaseBroker, address: Address, arguments: Mapping[str, object], *, has_priorities: bool = False
+) -> list[Creation]:
     """Return a list with the creation of the queue at `address`, or an empty list if the address is no queue."""
     name = address.queue(_RABBITMQ)
     if name is None:
         return []
-    return [Creation(broker, "queue", name, partial(_create, broker, address, name, arguments))]
+    return [
+        Creation(
+            broker, "queue", name, partial(_create, broker, address, name, arguments, has_priorities=has_priorities)
+        )
+    ]
 
 
-async def _create(broker: BaseBroker, address: Address, name: str, arguments: Mapping[str, object]) -> None:
+async def _create(
+    broker: BaseBroker, address: Address, name: str, arguments: Mapping[str, object], *, has_priorities: bool
+) -> None:
     """Connect, and create a queue unless it exists. Cancellation: the queue may or may not have been created."""
     async with broker.connect():
         connection = broker.connection
         if connection.peer.is_rabbitmq:
-            await _declare(connection, name, arguments)
+            await _declare(connection, name, arguments, has_priorities=has_priorities)
         else:
             await _create_by_use(connection, address)
 
 
-async def _declare(connection: AmqpConnection, name: str, arguments: Mapping[str, object]) -> None:
+async def _declare(
+    connection: AmqpConnection, name: str, arguments: Mapping[str, object], *, has_priorities: bool
+) -> None:
     """Declare a RabbitMQ queue unless it exists. RabbitMQ would refuse to redeclare it with other arguments."""
     with suppress(LinkRefused):
         if (await connection.queue(name)).kind == "stream":
             log.warning("%s", stream_warning(name))
         return
     async with management(connection.client) as client:
-        await client.declare(name, arguments=arguments)
+        if not has_priorities or has_strict_priorities(connection.peer):
+            await client.declare(name, arguments=arguments)
+            return
+        await client.declare(name, kind="classic", arguments=_CLASSIC_PRIORITIES)
+    log.warning(
+        "%r was created as a classic queue, which is not replicated, because quorum queues honour a job's priorities "
+        "only from RabbitMQ 4.3 on",
+        name,
+    )
 
 
 async def _create_by_use(connection: AmqpConnection, address: Address) -> None:

@@ -12,13 +12,13 @@ from links.amqp.engine.events import ACCEPTED, DELIVERY_TIME, FAILED, REJECTED, 
 from links.amqp.engine.handles import Arrival
 from links.amqp.wire.delivery_headers import DeliveryHeaders
 from links.amqp.wire.headers import copies, identity
-from links.amqp.wire.sections import Sections, quick, split, walk
-from links.amqp.wire.values import LONG_BINARY, Timestamp, Undecodable, skip
+from links.amqp.wire.sections import Sections, annotation_offsets, quick, split, walk
+from links.amqp.wire.values import LONG_BINARY, Timestamp, Undecodable, scalar, skip
 from settlement.amqp import Accepted, Modified, Rejected
 from settlement.attempts import attempt
 from settlement.delivery import Delivery, new_delivery
 
-__all__ = ["can_be_counted", "disposition", "due_at", "raw_of", "received", "without_inherited_count"]
+__all__ = ["can_be_counted", "delivery_time", "disposition", "due_at", "raw_of", "received", "without_inherited_count"]
 
 
 def received(
@@ -124,6 +124,13 @@ def can_be_counted(delivery: Delivery[Any]) -> bool:
         return bool(walk(raw))
     except Undecodable:
         return False
+
+
+def delivery_time(raw: bytes) -> int | None:
+    """Return the time until which the broker was asked to delay a message, in milliseconds since the Unix epoch."""
+    at = annotation_offsets(raw).get(DELIVERY_TIME)
+    value = None if at is None else scalar(raw, at)
+    return value if isinstance(value, int) else None
 
 
 def due_at(wall: float, delay: float) -> Timestamp:

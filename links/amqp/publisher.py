@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
 import attrs
 
+from links import due_times
 from links.abc import Publisher, log, require_trio
 from links.amqp.addresses import Address, RoutedExchange, Topic, is_qualified
 from links.amqp.connections.base_broker import BaseBroker
@@ -27,6 +27,7 @@ from links.publishing import Confirmation
 from settlement.aliases import keyword_aliases
 from settlement.attempts import header_count
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, publishable
+from settlement.due_times import DUE_HEADER, LONGEST_DELAY, encode_due
 from settlement.failures import PLACE_HEADER, FailureRecord
 from settlement.plans import TooLong
 
@@ -83,6 +84,9 @@ class AmqpPublisher(Publisher):
         address: The destination.
         annotation: The message annotation that makes the broker delay delivery, as given to `Scheduled`.
     """
+
+    _writes_due_times = False
+    """Whether a delayed message gets its due time as a header, which the workers of a job observe."""
 
     def __init__(self, broker: BaseBroker, address: Address, *, annotation: str | None = None) -> None:
         self.broker = self._broker = broker
@@ -300,22 +304,33 @@ class AmqpPublisher(Publisher):
 
         if message.deliver_after is None:
             return raw
-        if self._annotation is None:
+        return self._with_delay(raw, message.deliver_after)
+
+    def _delay_annotation(self) -> str | None:
+        """Return the annotation that makes the broker delay a message, if there is one."""
+        return self._annotation
+
+    def _with_delay(self, raw: bytes, delay: float) -> bytes:
+        """Mark an encoded message as due after `delay` seconds. Raises `ValueError`."""
+        now = due_times.wall_time()
+        if self._writes_due_times:
+            raw = with_properties(raw, {DUE_HEADER: encode_due(now + min(delay, LONGEST_DELAY))})
+
+        annotation = self._delay_annotation()
+        if annotation is None:
+            if self._writes_due_times:
+                return raw
             raise ValueError(
-                "this publisher does not support deliver_after (on AMQP, only retries with "
-                "delays=Scheduled(annotation) can be scheduled)"
+                "this publisher does not support deliver_after (on AMQP, only jobs, and retries with "
+                "delays=Scheduled(annotation), can be scheduled)"
             )
         # An annotation such as x-opt-delivery-delay takes a duration, and x-opt-delivery-time a point in time.
-        if not self._annotation.endswith("time"):
-            return with_annotation(raw, self._annotation, int(due_at(0.0, message.deliver_after)))
-        due: int = due_at(time.time(), message.deliver_after)
-        if (
-            self._annotation == DELIVERY_TIME
-            and self._broker.connection_count
-            and self._broker.connection.peer.is_activemq
-        ):
+        if not annotation.endswith("time"):
+            return with_annotation(raw, annotation, int(due_at(0.0, delay)))
+        due: int = due_at(now, delay)
+        if annotation == DELIVERY_TIME and self._broker.connection_count and self._broker.connection.peer.is_activemq:
             due = int(due)  # these brokers read a number, and ignore a timestamp
-        return with_annotation(raw, self._annotation, due)
+        return with_annotation(raw, annotation, due)
 
     def _with_options(self, raw: bytes, message: _AmqpMessage) -> bytes:
         """Set a message's metadata and routing key in its encoded form."""

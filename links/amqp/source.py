@@ -72,6 +72,7 @@ from links.runtime import READING_POLICY
 from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Kept, Settle, SettlementAction, decide, keeping, postpone
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination, publishable
+from settlement.due_times import DUE_HEADER, LONGEST_DELAY
 from settlement.outcomes import Duration, Retry, RetryAfter, as_seconds
 from settlement.plans import Plan, Publish, TooLong, counted_anyway
 from settlement.policy import Ending, Policy, is_uncounted, positive
@@ -100,8 +101,10 @@ class AmqpSource(Source[bytes]):
     """
 
     refunds = True
-    _durable_copies = False
-    """Whether retry copies are marked durable even if their originals were not."""
+    _is_job = False
+    """Whether retry copies carry their due times, and are marked durable even if their originals were not."""
+    _longest_kept = Hold(1).max_delay
+    """The most seconds for which the link keeps a retry that cannot wait where `delays` says."""
     _isolates_where_possible = False
     """Whether crashes are isolated on Artemis and classic queues too. Plain subscriptions leave them to the broker."""
 
@@ -157,7 +160,7 @@ class AmqpSource(Source[bytes]):
         if isinstance(delays, Stored):
             delays = self._set_up_store(delays.queue)
         annotation = delays.annotation if isinstance(delays, Scheduled) else None
-        self._copies = CopyPublisher(self._broker, self._address, annotation=annotation, durable=self._durable_copies)
+        self._copies = CopyPublisher(self._broker, self._address, annotation=annotation, of_job=self._is_job)
         self._facts = Facts(self._copies, delays, self._settle, self._broker.retry_header)
         uses_copies = isinstance(delays, Copies | Scheduled | Stored) and not self.at_most_once
         self._facts_if_malformed = attrs.evolve(self._facts, delays=Hold(1)) if uses_copies else None
@@ -295,7 +298,15 @@ class AmqpSource(Source[bytes]):
             may_copy = False
         may_delay = restrictions.no_native is None
         may_requeue = restrictions.requeues and not always
-        return keeping(plan, retry, self._facts, copies=may_copy, native=may_delay, requeues=may_requeue)
+        return keeping(
+            plan,
+            retry,
+            self._facts,
+            copies=may_copy,
+            native=may_delay,
+            requeues=may_requeue,
+            max_delay=self._longest_kept,
+        )
 
     def _may_skip_delays(self, policy: Policy) -> bool:
         """Return whether the link keeps delayed retries, and skips a delay if the queue could not take them all back.
@@ -327,9 +338,8 @@ class AmqpSource(Source[bytes]):
     def identify(self, delivery: Delivery[Any]) -> Hashable:
         """Return a digest of the message, which need not have an id; see `links.abc.Source.identify`."""
         headers = publishable(delivery.headers)
-        stable_headers = frozenset(
-            (name, value) for name, value in headers.items() if name != self._broker.retry_header
-        )
+        changing = (self._broker.retry_header, DUE_HEADER)
+        stable_headers = frozenset((name, value) for name, value in headers.items() if name not in changing)
         return hash((delivery.body, delivery.key, stable_headers))
 
     def _why_counted(self, delivery: Delivery[Any]) -> str | None:
@@ -661,8 +671,8 @@ class AmqpSource(Source[bytes]):
         length = self._restrictions.max_length
         if self._may_skip_delays(policy):
             effect = (
-                "so delayed retries wait unsettled in this process, for at most 10 minutes. Once they would fill half "
-                "of it, further ones do not wait, and can soon be dead-lettered"
+                f"so delayed retries wait unsettled in this process{self._kept_for_at_most()}. Once they would fill "
+                "half of it, further ones do not wait, and can soon be dead-lettered"
             )
         elif not retries(policy) or self._restrictions.has_room(most, math.inf):
             return
@@ -693,9 +703,18 @@ class AmqpSource(Source[bytes]):
             self._warn_once(
                 subscription,
                 f"subscription {subscription!r}: queue {self.name!r} cannot have {type(self._delays).__name__} delays, "
-                f"because {why}. Delayed retries wait unsettled in this process instead, for at most 10 minutes, and "
-                f"a shutdown returns them to the queue; {remedy}",
+                f"because {why}. Delayed retries wait unsettled in this process instead{self._kept_for_at_most()}, "
+                f"and a shutdown returns them to the queue; {remedy}",
             )
+
+    def _kept_for_at_most(self) -> str:
+        """Return the words that tell how long a retry can wait in this process, or none if there is no limit."""
+        longest = self._delays.max_delay if isinstance(self._delays, Hold) else self._longest_kept
+        return "" if longest >= LONGEST_DELAY else f", for at most {longest / 60:g} minutes"
+
+    def _link_properties(self, info: QueueInfo | None) -> dict[str, object]:  # noqa: ARG002 -- for `JobSource`
+        """Return the properties with which the receiver is attached."""
+        return {}
 
     def _warn_once(self, subscription: str, warning: str) -> None:
         """Log a warning once per source instead of on every attach."""
@@ -717,7 +736,9 @@ class AmqpSource(Source[bytes]):
         session = await connection.client.begin()
         try:
             terminus = self._address.on(connection.peer)
-            receiver = connection.client.attach_receiver(session, terminus, name=connection.link_name("receiver"))
+            receiver = connection.client.attach_receiver(
+                session, terminus, name=connection.link_name("receiver"), properties=self._link_properties(info)
+            )
             with trio.move_on_after(ATTACH_TIMEOUT):
                 await receiver.attached()
                 kind = None if info is None else info.kind

@@ -1,13 +1,70 @@
 """Judge whether an existing queue, which someone else may have made, keeps what a job sends to its name.
 
 Artemis confirms a message even if no queue takes it, so only the queue's settings show that messages would be lost.
+Nor does any broker refuse a delay or a priority that it ignores.
 """
 
 from __future__ import annotations
 
-from links.amqp.vendors.artemis import ArtemisQueue
+from typing import Final
 
-__all__ = ["dead_letter_problem", "loss_warning", "sharing_problem", "stream_warning"]
+from links.amqp.consuming.capacity import drops_head
+from links.amqp.vendors.artemis import ArtemisQueue
+from links.amqp.vendors.rabbitmq import Peer, QueueInfo, delays_natively, highest_priority
+from settlement.amqp_jobs import priorities
+
+__all__ = [
+    "dead_letter_problem",
+    "delay_problem",
+    "job_warning",
+    "loss_warning",
+    "priority_problem",
+    "sharing_problem",
+    "stream_warning",
+]
+
+_HIGHEST_ON_ARTEMIS: Final = 9
+_USE_SQL: Final = "or give the job a SQL broker with Job(…, broker=…)"
+
+
+def _describe(peer: Peer, info: QueueInfo | None) -> str:
+    return peer.name if info is None else f"a {info.kind} queue on {peer.name}"
+
+
+def delay_problem(peer: Peer, info: QueueInfo | None) -> str | None:
+    """Return why a job cannot be published with a delay, or None if it can. `info` describes a RabbitMQ queue."""
+    if peer.is_artemis:
+        return None
+    if not delays_natively(peer, None if info is None else info.kind):
+        return (
+            f"{_describe(peer, info)} cannot delay a job; use a quorum queue on RabbitMQ 4.3 or newer, or Artemis, "
+            f"{_USE_SQL}"
+        )
+    if info is not None and drops_head(info):
+        return "delayed jobs can freeze a queue that has a length limit; declare it with x-overflow reject-publish"
+    return None
+
+
+def priority_problem(peer: Peer, info: QueueInfo | None, priority: int) -> str | None:
+    """Return why a queue cannot honour a job's priority, or None if it can. `info` describes a RabbitMQ queue."""
+    highest = _HIGHEST_ON_ARTEMIS if peer.is_artemis else highest_priority(peer, info)
+    levels = priorities(highest)
+    if 0 not in levels:
+        return (
+            f"{_describe(peer, info)} cannot honour a job's priorities; use a quorum queue on RabbitMQ 4.3 or newer, a "
+            f"classic queue with x-max-priority {_HIGHEST_ON_ARTEMIS}, or Artemis, {_USE_SQL}"
+        )
+    if priority not in levels:
+        return f"the priorities of this queue go from {levels[0]} to {levels[-1]}, which leaves out {priority}"
+    return None
+
+
+def job_warning(name: str, queue: ArtemisQueue, *, durable: bool) -> str | None:
+    """Return a warning if Artemis can discard the jobs of the queue that has the job's name."""
+    warning = loss_warning(name, queue, durable=durable)
+    if warning is None:
+        return None
+    return f"{warning}; change the queue, rename the job, or pass Job(…, source=broker.queue(name)) to accept that"
 
 
 def sharing_problem(name: str, queue: ArtemisQueue) -> str | None:

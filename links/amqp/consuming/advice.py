@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Final
 
+from links.amqp.consuming.holding import WAIT_ELSEWHERE
 from links.amqp.consuming.restrictions import ArtemisLimit
 from links.amqp.vendors.rabbitmq import Peer, QueueInfo
 from settlement.amqp import Delays
@@ -24,6 +25,8 @@ __all__ = [
     "artemis_retry_warning",
     "broker_j_warnings",
     "copy_need",
+    "early_cause",
+    "held_delay_warning",
     "is_broker_j",
     "overflow_warning",
     "retries",
@@ -38,6 +41,8 @@ _ISOLATION_DELIVERIES: Final = 2
 
 It is delivered once to be handled alone, and once more to be dead-lettered.
 """
+_BRIEF_DELAY: Final = 60.0
+"""The longest delay, in seconds, that a job holds without a warning. An app's default settings stay below it."""
 _NO_LIMIT: Final = "set max-delivery-attempts to -1 for the queue's address"
 _BROKER_J_DELAYS: Final = "pass delays=Hold(…) or delays=Stored(…)"
 _REQUEUES: Final = "Qpid Broker-J requeues a rejected message, so"
@@ -86,6 +91,33 @@ def copy_need(peer: Peer, policy: Policy, delays: Delays, *, default_delays: boo
 def _actions(policy: Policy) -> tuple[object, ...]:
     """Return the actions that a policy takes after an exception or an undecodable message."""
     return policy.on_error, policy.on_undecodable, *policy.failures.values()
+
+
+def held_delay_warning(longest: float, hold: Hold, *, is_chosen: bool) -> str | None:
+    """Return a warning if a job's `longest` delay is too long to be held. `is_chosen` means the user set `hold`."""
+    waits = f"its retries wait up to {longest:g} s"
+    if longest > hold.max_delay:
+        remedy = f"raise Hold(max_delay=…), or {WAIT_ELSEWHERE}" if is_chosen else WAIT_ELSEWHERE
+        return (
+            f"{waits}, but this queue's are held in the worker for at most {hold.max_delay:g} s, so a job can use up "
+            f"its attempts early; {remedy}"
+        )
+    if longest > _BRIEF_DELAY and not is_chosen:
+        return (
+            f"{waits}, and this queue's are held in the worker, so about {hold.max_held} failing jobs stop all others "
+            f"for that long; {WAIT_ELSEWHERE}"
+        )
+    return None
+
+
+def early_cause(peer: Peer) -> str:
+    """Return the likely reason why a broker has delivered a message that it was asked to delay."""
+    clock = "this worker's clock is behind the broker's"
+    if peer.is_rabbitmq:
+        return f"Probably {clock}, or the cluster still has a node older than RabbitMQ 4.3"
+    if peer.is_activemq_classic:
+        return "Probably the broker lacks schedulerSupport, or the clocks of the workers differ"
+    return f"Probably {clock}"
 
 
 def is_broker_j(peer: Peer) -> bool:

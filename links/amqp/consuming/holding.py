@@ -13,12 +13,16 @@ from links.amqp.engine.handles import Arrival
 from links.amqp.vendors.rabbitmq import QueueInfo
 from settlement.prefetch import MAX_BYTES, replaceable
 
-__all__ = ["MAX_HELD", "HeldDeliveries", "HoldLimit", "hold_limit"]
+__all__ = ["MAX_HELD", "WAIT_ELSEWHERE", "HeldDeliveries", "HoldLimit", "hold_limit"]
 
 MAX_HELD: Final = 1000
 """How many retries a job holds unsettled during their delays, unless its source was given its own `delays`."""
 _MAX_HELD_IF_BOUNDED: Final = 100
 """How many retries a job holds unsettled if its queue may have no room to take back `MAX_HELD` messages."""
+WAIT_ELSEWHERE: Final = (
+    "let retries wait elsewhere: use a quorum queue with x-overflow reject-publish on RabbitMQ 4.3 or newer, or give "
+    "the job's source delays=Stored(…)"
+)
 _OPERATION: Final = "holding retries"
 _RECOVERED: Final = 0.9
 """The fraction of a `HoldLimit` below which a subscription stops being reported as degraded.
@@ -38,6 +42,15 @@ class HoldLimit:
 
     count: int
     size: int
+
+    @property
+    def problem(self) -> str:
+        """What health reports when the limit is reached."""
+        return (
+            f"the messages that wait in this process to be retried or dead-lettered have reached the limit of "
+            f"{self.count} messages or {self.size:,} bytes, so others wait in the queue. Fix what makes them "
+            f"fail, or {WAIT_ELSEWHERE}"
+        )
 
 
 def hold_limit(info: QueueInfo | None) -> HoldLimit:
@@ -96,13 +109,7 @@ class HeldDeliveries:
         fullness = max(count / limit.count, self._size / max(limit.size, 1))
         if fullness >= 1 and not self._reported:
             self._reported = True
-            self._degraded(
-                _OPERATION,
-                f"the messages that wait in this process to be retried or dead-lettered have reached the limit of "
-                f"{limit.count} messages or {limit.size:,} bytes, so others wait in the queue. Fix what makes them "
-                "fail, or let retries wait elsewhere: use a quorum queue with x-overflow reject-publish on RabbitMQ "
-                "4.3 or newer, or give the job's source delays=Stored(…)",
-            )
+            self._degraded(_OPERATION, limit.problem)
         elif fullness < _RECOVERED and self._reported:
             self._reported = False
             self._degraded(_OPERATION, None)

@@ -10,6 +10,9 @@ counted retry for which the queue has no room does not wait. Its message soon su
 For example, with `Copies()`, attempt 1 of a message ends with `RetryAfter(30)`, and RabbitMQ has a disk alarm. Nothing
 is sent to the broker. After 30 seconds the message joins the receiver's buffer again, and is handled as attempt 2. If
 the link stops before then, the message returns to its queue at once, as a failed delivery.
+
+A job's link also keeps the retries of `Hold`, and the messages that arrive before they are due. When it stops, it
+replaces them with copies (module `handing_over`).
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
-from typing import Final, NamedTuple, NoReturn
+from typing import Final, NoReturn
 
 import attrs
 import trio
@@ -28,11 +31,14 @@ from links.abc import Received
 from links.amqp.addresses import Address
 from links.amqp.connections.base_broker import BaseBroker
 from links.amqp.connections.connection import ALARM
+from links.amqp.consuming.handing_over import HandOver, WaitingRetry
+from links.amqp.consuming.holding import HoldLimit
 from links.amqp.engine.events import FAILED, RELEASED
 from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
 from links.amqp.publisher import AmqpPublisher
 from links.errors import LinkError, LinkRefused, PublishNotAccepted
+from links.publishing import Confirmation
 from settlement.amqp import Kept
 from settlement.delivery import OutgoingMessage
 from settlement.prefetch import MAX_BYTES, MIB, replaceable
@@ -41,6 +47,7 @@ __all__ = ["MAX_KEPT", "CopyPublisher", "KeptMessages"]
 
 MAX_KEPT: Final = 1000
 """How many retries a link keeps unsettled beyond its credit. Each further retry takes the place of a new delivery."""
+_DEFAULT_LIMIT: Final = HoldLimit(MAX_KEPT, MAX_BYTES)
 _REFUSAL_LIFETIME: Final = 60.0
 """Seconds after a refused retry copy during which the next copy is expected to be refused too.
 
@@ -53,11 +60,15 @@ _RECOVERY_TIME: Final = 5.0
 
 
 class CopyPublisher(AmqpPublisher):
-    """Publishes a source's retry copies. While the broker blocks publishers it refuses them, instead of waiting."""
+    """Publishes a source's retry copies. While the broker blocks publishers it refuses them, instead of waiting.
 
-    def __init__(self, broker: BaseBroker, address: Address, *, annotation: str | None, durable: bool) -> None:
+    The copies `of_job` are durable even if their originals were not, and carry their due times.
+    """
+
+    def __init__(self, broker: BaseBroker, address: Address, *, annotation: str | None, of_job: bool) -> None:
         super().__init__(broker, address, annotation=annotation)
-        self._durable = durable
+        self._durable = of_job
+        self._writes_due_times = of_job
         self.refusal: str | None = None
         """Why the latest copy was refused, if it was."""
         self._refused_at = -math.inf
@@ -91,6 +102,11 @@ class CopyPublisher(AmqpPublisher):
             raise
         self.refusal = None
 
+    async def start(self, message: OutgoingMessage) -> Confirmation:
+        """Send a durable copy without waiting for its confirmation. Cancellation: it is not sent."""
+        await self._refuse_if_blocked()
+        return await self._start_publish(attrs.evolve(message, durable=True))
+
     async def _refuse_if_blocked(self) -> None:
         """Raise `PublishNotAccepted` if RabbitMQ has an alarm, or if ActiveMQ gives the sender link no credit.
 
@@ -108,23 +124,12 @@ class CopyPublisher(AmqpPublisher):
             raise PublishNotAccepted(f"{self.name!r} on {self.broker.name}: {reason}; the message was not sent")
 
 
-class _WaitingRetry(NamedTuple):
-    """An unsettled message that waits in this process for the end of its retry delay."""
-
-    due: float
-    """When the retry delay ends, on trio's clock."""
-    number: int
-    """A sequence number, which orders retries that are due at the same time."""
-    arrival: Arrival
-    counted: bool
-    """Whether the retry has used an attempt."""
-
-
 class KeptMessages:
     """The retries that one link keeps unsettled and redelivers itself, as the action `Kept` asks.
 
-    Each message returns to the receiver's buffer when it is due. `has_room(count, size)` says whether that many
-    messages, with `size` bytes in all, may wait. By default any number may.
+    Each message returns to the receiver's buffer when it is due, or to its queue if the action says so.
+    `has_room(count, size)` says whether that many messages, with `size` bytes in all, may wait. By default any number
+    may.
     """
 
     def __init__(
@@ -133,11 +138,17 @@ class KeptMessages:
         self._receiver = receiver
         self._copies = copies
         self._has_room = has_room
+        self.hand_over: HandOver | None = None
+        """What takes over the waiting messages when the link stops. Without one, they return to their queue."""
+        self.limit: Callable[[], HoldLimit] | None = None
+        """Returns how many messages may wait without reducing the credit, if that differs from `MAX_KEPT`."""
+        self.has_slots = False
+        """Whether the link's credit includes the room for waiting messages, so that each of them reduces it."""
         self._size = 0
         """The bytes of the waiting messages."""
         self._delay_skipped_at = -math.inf
         """When a retry last skipped its delay because the queue had no room for it, on trio's clock."""
-        self._waiting: list[_WaitingRetry] = []
+        self._waiting: list[WaitingRetry] = []
         """A heap of the retries whose delays are not over, with the earliest first."""
         self._numbers = count()
         self.attempts: dict[Arrival, int] = {}
@@ -147,9 +158,12 @@ class KeptMessages:
 
     @property
     def excess(self) -> int:
-        """How many waiting retries exceed `MAX_KEPT` or `MAX_BYTES`, and so reduce the link's credit."""
+        """How many waiting retries exceed their limit, and so reduce the link's credit."""
         waiting = len(self._waiting)
-        return waiting - min(replaceable(waiting, self._size), MAX_KEPT)
+        if not waiting or self.has_slots:
+            return waiting
+        limit = _DEFAULT_LIMIT if self.limit is None else self.limit()
+        return waiting - min(replaceable(waiting, self._size, limit.size), limit.count)
 
     def add(self, received: Received[bytes], action: Kept) -> None:
         """Keep a message until its retry delay is over, or redeliver it at once if there is no room for it to wait."""
@@ -157,6 +171,7 @@ class KeptMessages:
         now = trio.current_time()
         attempt = received.delivery.attempt
         self.attempts[arrival] = attempt + 1 if action.counted else attempt
+        arrival.has_waited = True
 
         size = self._size + len(arrival.raw)
         # A retry that uses no attempt always waits, or it could spin for ever.
@@ -166,7 +181,9 @@ class KeptMessages:
             self._receiver.on_arrived([arrival])
         else:
             self._size = size
-            retry = _WaitingRetry(now + action.delay, next(self._numbers), arrival, action.counted)
+            delivery = None if self.hand_over is None else received.delivery
+            number = next(self._numbers)
+            retry = WaitingRetry(now + action.delay, number, arrival, action.counted, action.returns, delivery)
             heapq.heappush(self._waiting, retry)
         self._sleeping.cancel()
 
@@ -176,24 +193,31 @@ class KeptMessages:
             return received
         return attrs.evolve(received, delivery=attrs.evolve(received.delivery, attempt=attempt))
 
-    def drop(self, pointers: frozenset[object]) -> None:
-        """Forget the messages that the broker has taken back."""
+    def drop(self, pointers: frozenset[object]) -> bool:
+        """Forget the messages that the broker has taken back. Return whether any of them was waiting."""
+        before = len(self._waiting)
         for retry in self._waiting:
             if retry.arrival.pointer in pointers:
                 self._receiver.settle_as_remote(retry.arrival)
         self._waiting = sorted(retry for retry in self._waiting if retry.arrival.is_open)
         self._size = sum(len(retry.arrival.raw) for retry in self._waiting)
         self.attempts = {arrival: attempt for arrival, attempt in self.attempts.items() if arrival.is_open}
+        return len(self._waiting) < before
 
     def give_back(self) -> None:
-        """Return all waiting retries to their queue now, without waiting for their delays."""
-        for retry in sorted(self._waiting):
-            self._receiver.settle(retry.arrival, FAILED if retry.counted else RELEASED)
+        """Pass all waiting retries to `hand_over`, or else return them to their queue now, before they are due."""
+        if self.hand_over is not None:
+            self.hand_over.add(sorted(self._waiting))
+        else:
+            for retry in sorted(self._waiting):
+                self._receiver.settle(retry.arrival, FAILED if retry.counted else RELEASED)
         self._waiting = []
         self._size = 0
 
-    async def run(self, degraded: Callable[[str, str | None], None]) -> NoReturn:
+    async def run(self, degraded: Callable[[str, str | None], None], returned: Callable[[], None]) -> NoReturn:
         """Redeliver each kept retry when it is due, and tell `degraded` of any problem with the retries.
+
+        `returned` is called when a message has gone back to its queue, which can make room for another.
 
         Cancellation: the messages stay kept.
         """
@@ -208,9 +232,14 @@ class KeptMessages:
                 reported_until = math.inf
 
             while self._waiting and self._waiting[0].due <= now:
-                arrival = heapq.heappop(self._waiting).arrival
-                self._size -= len(arrival.raw)
-                self._receiver.on_arrived([arrival])
+                retry = heapq.heappop(self._waiting)
+                self._size -= len(retry.arrival.raw)
+                if retry.returns:
+                    self.attempts.pop(retry.arrival, None)
+                    self._receiver.settle(retry.arrival, FAILED)
+                    returned()
+                else:
+                    self._receiver.on_arrived([retry.arrival])
 
             next_due = self._waiting[0].due if self._waiting else math.inf
             with trio.move_on_at(min(next_due, reported_until)) as scope:
@@ -221,7 +250,11 @@ class KeptMessages:
         """Return why the kept retries make the subscription degraded, or None if they do not."""
         if trio.current_time() < self._delay_skipped_at + _RECOVERY_TIME:
             return "the waiting retries would fill half of the queue's length limit, so further ones do not wait"
-        if self.excess:
+        if self.limit is not None:
+            limit = self.limit()
+            if len(self._waiting) >= limit.count or self._size >= limit.size:
+                return limit.problem
+        elif self.excess:
             return (
                 f"more than {MAX_KEPT} messages or {MAX_BYTES // MIB} MiB wait for a retry in this process, so fewer "
                 "new ones are received. Fix what makes them fail, or start more workers"

@@ -32,12 +32,15 @@ from typing import Final, NoReturn
 
 import trio
 
+from links import due_times
 from links.abc import Link, Lost, Received, Settlement, Verdict, log, log_fields
 from links.amqp.connections.connection import AmqpConnection
+from links.amqp.consuming.handing_over import HandOver, StartCopy
 from links.amqp.consuming.holding import HeldDeliveries, HoldLimit
 from links.amqp.consuming.keeping import KeptMessages
 from links.amqp.consuming.queue_type_probe import QueueTypeProbe
 from links.amqp.consuming.read_ahead import ReadAhead
+from links.amqp.consuming.timeouts import RepeatedLosses
 from links.amqp.deliveries import disposition, received, without_inherited_count
 from links.amqp.engine.events import ACCEPTED, FAILED, Disposition, State
 from links.amqp.engine.handles import Arrival
@@ -58,6 +61,10 @@ DRAIN_TIMEOUT: Final = 1.0
 """Seconds allowed for the broker to give up a link's credit (an AMQP drain). It replies in milliseconds or never."""
 ACCEPT_WRITE_TIMEOUT: Final = 1.0
 """Seconds for which writing `AT_MOST_ONCE` acceptances is shielded from cancellation."""
+_HAND_OVER_TIMEOUT: Final = 5.0
+"""Seconds for which `flush` waits until the messages that a stopped link has kept are replaced with copies."""
+_HAND_OVER_SHARE: Final = 0.8
+"""The part of the close timeout after which kept messages are released instead. The rest is left for the detach."""
 _UNCOUNTED: Final = Disposition(State.MODIFIED, failed=False)
 """The disposition that requeues a message without counting a failed delivery."""
 _CREDIT_PER_EXTRA_DELIVERY: Final = 100
@@ -103,6 +110,8 @@ class AmqpLink(Link[bytes]):
         """The subscription's retry limit."""
         self.releases_interrupted = False
         """Whether every delivery that a drain interrupts is released, so that the broker counts no attempt."""
+        self.losses: RepeatedLosses | None = None
+        """What reports that running handlers keep losing their deliveries, if that is to be reported."""
         self.limit = math.inf
         """The number of the subscription's slots: the most deliveries in flight, apart from any that it sets aside."""
         self._kept = kept or KeptMessages(receiver, None)
@@ -148,6 +157,15 @@ class AmqpLink(Link[bytes]):
         The subscription is reported as degraded when they reach that limit.
         """
         self._held = HeldDeliveries(limit, self._report)
+
+    def keep_for_job(self, start_copy: StartCopy, limit: Callable[[], HoldLimit], *, has_slots: bool) -> None:
+        """Let up to `limit()` kept messages wait, and replace them with copies when the link stops.
+
+        With `has_slots`, the subscription's limit includes the room for them.
+        """
+        self._kept.hand_over = HandOver(self._receiver, start_copy)
+        self._kept.limit = limit
+        self._kept.has_slots = has_slots
 
     def _report(self, operation: str, reason: str | None) -> None:
         """Call the link's current `degraded` callback, which the runtime replaces after the attach."""
@@ -236,7 +254,7 @@ class AmqpLink(Link[bytes]):
                 self._replenished = True
 
     async def _release_surplus(self) -> None:
-        """Release buffered deliveries whenever the link has read too far ahead, and when it stops."""
+        """Release buffered deliveries whenever the link has read too far ahead. Part with all when it stops."""
         ahead = self._ahead
         self._until_stopped = trio.CancelScope()  # a new one, because `until_broken` can be called again
         if self._stopped:
@@ -248,6 +266,19 @@ class AmqpLink(Link[bytes]):
                     self._top_up(math.inf)
             await trio.sleep_forever()
         self._receiver.release_buffered()
+        await self._hand_over()
+
+    async def _hand_over(self) -> None:
+        """Replace the messages that a stopped link has kept with copies. Cancellation: a later call goes on."""
+        hand_over = self._kept.hand_over
+        if hand_over is not None and hand_over.is_pending:
+            with trio.move_on_after(DRAIN_TIMEOUT):  # While it has credit, this link would get the copies itself.
+                await self._receiver.until_drained()
+            await hand_over.run()
+
+    def _replenish(self) -> None:
+        """Grant the credit that has become free because kept messages have left the link."""
+        self._top_up(self.limit - len(self._in_flight))
 
     def settlement_deferred(self, received: Received[bytes]) -> None:
         """Note that a delivery waits for a delay or a publish, and grant credit for another to take its place.
@@ -275,10 +306,13 @@ class AmqpLink(Link[bytes]):
         Deliveries that no handler has started are released, and new ones requested. Otherwise each might start with
         too little time left, forever.
         """
-        self._kept.drop(pointers)
+        if self._kept.drop(pointers):
+            self._replenish()
         superseded = [each for arrival, each in self._in_flight.items() if arrival.pointer in pointers]
         if not superseded:
             return
+        if self.losses is not None and any(each.started for each in superseded):
+            self.losses.note()
         log.warning(
             "%s: the broker took back %d delivery(s), first %s, so they are cancelled and will be redelivered. A "
             "consumer timeout includes the time spent waiting for a handler or a batch. If this recurs, lengthen that "
@@ -347,7 +381,7 @@ class AmqpLink(Link[bytes]):
             # At concurrency 1 no other disposition can share this write, and with reading ahead, credit seldom does.
             skipped = receiver.accept_all(arrivals, at_once=self.serial and self._ahead is not None)
         else:
-            wall = time.time()
+            wall = due_times.wall_time()
             skipped = []
             for settlement in settlements:
                 arrival = settlement.received.token
@@ -483,6 +517,10 @@ class AmqpLink(Link[bytes]):
         """Write all pending dispositions. This is a checkpoint only if it has to wait. See `Link.flush`."""
         if self._receiver.withheld:
             await self._finish_drain(DRAIN_TIMEOUT)
+        if self._stopped:
+            # The suspect of a crash may run next, and another crash must not count against the kept messages.
+            with trio.move_on_after(_HAND_OVER_TIMEOUT):
+                await self._hand_over()
         driver = self._receiver.driver
         if not driver.try_write():
             await driver.written()
@@ -524,7 +562,9 @@ class AmqpLink(Link[bytes]):
         """
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._kept.run, self.degraded)
+                nursery.start_soon(self._kept.run, self.degraded, self._replenish)
+                if self.losses is not None:
+                    nursery.start_soon(self.losses.run, self.degraded)
                 nursery.start_soon(self._release_surplus)
                 if self._connection is not None:
                     nursery.start_soon(self._connection.report_problems, self.degraded)
@@ -552,18 +592,37 @@ class AmqpLink(Link[bytes]):
             Shielded for up to `close_timeout` seconds. After that, closing the connection ends the link.
         """
         receiver = self._receiver
-        with trio.CancelScope(deadline=trio.current_time() + close_timeout, shield=True):
+        began = trio.current_time()
+        with trio.CancelScope(deadline=began + close_timeout, shield=True):
             self.stop()
             for arrival in [arrival for arrival, each in self._in_flight.items() if self._is_released(each)]:
                 self._release(arrival)
             receiver.release_buffered()
             await self._finish_drain(min(close_timeout / 2, DRAIN_TIMEOUT))
+            if self._kept.hand_over is not None:
+                await self._finish_hand_over(self._kept.hand_over, began + _HAND_OVER_SHARE * close_timeout)
             receiver.detach()
             receiver.session.end()
             await receiver.session.ended()
         receiver.break_(LinkBroken(f"{self._source}: the link was detached"))
         self._held = None
         self._connection = None  # a closed link stays in memory until a full garbage collection
+
+    async def _finish_hand_over(self, hand_over: HandOver, deadline: float) -> None:
+        """Replace kept messages with copies until `deadline`, and release the rest. Cancellation: some stay kept."""
+        if hand_over.is_pending:
+            with trio.move_on_at(deadline):
+                await hand_over.run()
+            hand_over.give_up()
+        if hand_over.released:
+            log.warning(
+                "%s: %d waiting retry(s) returned to the queue without their due times, so they can run early, but "
+                "lose no attempt. Their copies were not published, because %s. If time was short, raise close_timeout",
+                self._source,
+                hand_over.released,
+                hand_over.problem,
+                extra=log_fields(self._subscription),
+            )
 
     def _check(self) -> None:
         """Raise the error that ended the link, if it has ended."""

@@ -164,4 +164,5 @@ def _artemis_limit(settings: Mapping[str, Any]) -> ArtemisLimit:
     deliveries = settings.get("maxDeliveryAttempts", _DEFAULT_MAX_DELIVERY_ATTEMPTS)
     if deliveries <= 0:
         deliveries = math.inf
-    return ArtemisLimit(deliveries, settings.get("deadLetterAddress"), known=True)
+    destination = settings.get("deadLetterAddress") or settings.get("DLA")  # The latter is its name in Artemis 2.31.
+    return ArtemisLimit(deliveries, destination, known=True)

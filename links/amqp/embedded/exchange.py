@@ -5,7 +5,6 @@ Connections call the exchange synchronously. Its only task, `keep_time`, dispatc
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Iterable
 from typing import Protocol
@@ -13,6 +12,7 @@ from typing import Protocol
 import attrs
 import trio
 
+from links import due_times
 from links.amqp.embedded.store import Message, Store, StoredQueue
 from links.amqp.engine.engine import Engine
 from links.amqp.engine.events import Condition, Disposition, Terminus
@@ -209,7 +209,7 @@ class Exchange:
         """
         self.dispositions.append(ClientDisposition(consumer.address, disposition, message.count))
         now = trio.current_time()
-        touched = self.store.settle(consumer.queue, message, disposition, now, time.time())
+        touched = self.store.settle(consumer.queue, message, disposition, now, due_times.wall_time())
         if touched:
             if consumer.queue.delayed:
                 self._due.set()

@@ -17,7 +17,7 @@ import cproton  # type: ignore[import-untyped]  # pyright: ignore[reportMissingT
 import proton
 
 from links.amqp.engine.events import Condition
-from links.amqp.wire.values import Timestamp
+from links.amqp.wire.values import Timestamp, UnsignedInt
 from links.extras import unsupported_version
 
 __all__ = [
@@ -170,6 +170,8 @@ def symbols_of(data: Pointer) -> tuple[str, ...]:
 def _to_proton(value: Any) -> Any:
     if isinstance(value, Timestamp):
         return _proton.timestamp(int(value))
+    if isinstance(value, UnsignedInt):
+        return _proton.uint(int(value))
     return value
 
 

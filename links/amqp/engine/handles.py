@@ -92,7 +92,7 @@ class LinkHandle:
 class Arrival:
     """An incoming delivery, compared by identity."""
 
-    __slots__ = ("link", "pointer", "raw", "settled")
+    __slots__ = ("has_waited", "link", "pointer", "raw", "settled")
 
     def __init__(self, link: LinkHandle, pointer: Any, raw: bytes, settled: bool) -> None:
         self.link = link
@@ -102,6 +102,8 @@ class Arrival:
         """The encoded message, copied out of proton's memory."""
         self.settled = settled
         """Whether the delivery arrived pre-settled, so that no disposition can be sent."""
+        self.has_waited = False
+        """Whether the link has kept the message until it was due, so that its due time need not be read again."""
 
     @property
     def subscriber(self) -> str:

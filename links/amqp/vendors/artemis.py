@@ -38,8 +38,8 @@ _ECHO_WAIT: Final = REQUEST_TIMEOUT / 4
 """Seconds allowed for testing whether the management address is an ordinary topic."""
 _MAX_SIBLINGS: Final = 50
 """The most queues of one address that a lookup reads."""
-_FIGURES: Final = ("messageCount", "deliveringCount", "scheduledCount", "messagesAdded", "consumerCount", "ringSize")
-"""Artemis's names for the integer fields of `ArtemisQueue`, in the order of those fields."""
+_FIGURES: Final = ("messageCount", "deliveringCount", "scheduledCount", "messagesAdded", "consumerCount")
+"""Artemis's names for the counters of `ArtemisQueue`, in the order of those fields."""
 
 
 class _CannotAsk(LinkRefused):
@@ -241,6 +241,7 @@ class ArtemisManagement:
                     row["name"],
                     row["address"],
                     *figures,
+                    ring_size=int(row.get("ringSize", -1)),  # Artemis reports it from 2.17 on.
                     last_value=bool(row.get("lastValueKey")) or "lastValue" in flags,
                     purged="purgeOnNoConsumers" in flags,
                     auto_delete="autoDelete" in flags,

@@ -21,6 +21,9 @@ __all__ = [
     "counts",
     "delays_natively",
     "delivery_limit_warning",
+    "has_consumer_timeout",
+    "has_strict_priorities",
+    "highest_priority",
     "persists_by_default",
     "queue_info",
     "releases_freely",
@@ -46,6 +49,9 @@ _FIRST_TRANSIENT_BY_DEFAULT: Final = (4, 2)
 _FIRST_WITH_DELAY: Final = (4, 3)
 _FIRST_WITH_FREE_RELEASE: Final = (4, 3)
 _FIRST_COUNTING_CLASSIC: Final = (4, 3)
+_FIRST_WITH_CONSUMER_TIMEOUT: Final = (4, 3)
+_FIRST_WITH_STRICT_PRIORITIES: Final = (4, 3)
+_HIGHEST_QUORUM_PRIORITY: Final = 31
 
 
 @attrs.frozen
@@ -204,6 +210,26 @@ def counts(peer: Peer, kind: str | None) -> bool:
 def delays_natively(peer: Peer, kind: str | None) -> bool:
     """Return whether a queue of this kind delays a *modified* message until its `x-opt-delivery-time`."""
     return peer.is_embedded or (peer.is_rabbitmq and kind == "quorum" and peer.version >= _FIRST_WITH_DELAY)
+
+
+def has_consumer_timeout(peer: Peer, kind: str | None) -> bool:
+    """Return whether RabbitMQ may take an unsettled message back from a queue of this kind (None: unknown)."""
+    return peer.is_rabbitmq and kind != "classic" and peer.version >= _FIRST_WITH_CONSUMER_TIMEOUT
+
+
+def has_strict_priorities(peer: Peer) -> bool:
+    """Return whether the broker's quorum queues deliver strictly by priority. Earlier ones only favour high ones."""
+    return peer.is_rabbitmq and peer.version >= _FIRST_WITH_STRICT_PRIORITIES
+
+
+def highest_priority(peer: Peer, info: QueueInfo | None) -> int:
+    """Return the highest of the priorities that a RabbitMQ queue keeps strictly apart, or 0 if it has none."""
+    if info is None:
+        return 0
+    if info.kind == "quorum":
+        return _HIGHEST_QUORUM_PRIORITY if has_strict_priorities(peer) else 0
+    highest = info.arguments.get("x-max-priority")
+    return highest if info.kind == "classic" and isinstance(highest, int) else 0
 
 
 def releases_freely(peer: Peer, info: QueueInfo | None) -> bool:

@@ -29,6 +29,7 @@ __all__ = [
     "Symbol",
     "Timestamp",
     "Undecodable",
+    "UnsignedInt",
     "Value",
     "check",
     "compound",
@@ -59,6 +60,12 @@ class Symbol(str):
 
 class Timestamp(int):
     """Milliseconds since the Unix epoch."""
+
+    __slots__ = ()
+
+
+class UnsignedInt(int):
+    """A number that must be sent as a uint, which has 32 bits."""
 
     __slots__ = ()
 
