@@ -211,7 +211,8 @@ class AmqpBroker(BaseBroker):
     def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
         """For the runtime: return a job's source, publisher and dead-letter queue; see `links.abc.Broker.job_queue`.
 
-        The job's messages are durable, and its delays suit the broker.
+        The job's messages are durable, and its delays suit the broker. Whether the queue honours `delay`, `due` and
+        `priority` is checked once it is known.
         """
         is_own = source is not None
         source = source or self.queue(name)

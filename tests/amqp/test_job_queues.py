@@ -143,7 +143,7 @@ async def test_a_job_keeps_the_options_of_its_own_source(broker, name):
     for delays, warns in (({}, False), ({"delays": Hold(1, max_delay=0.01)}, True)):
         subscription, publisher = job(broker, name, handler := Handler(), broker.queue(name, credit=1, **delays))
         await create(subscription)
-        assert await check(subscription) == []
+        assert ["raise Hold(max_delay" in each.text for each in await check(subscription)] == [True] * warns
         async with open_runtime(subscription):
             await publisher.publish(b"one")
             await handler.has(b"one")

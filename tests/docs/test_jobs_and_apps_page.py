@@ -169,7 +169,9 @@ def test_the_table_lists_the_options_of_each_transport(module, name):
         pytest.importorskip("proton", reason="python-qpid-proton is not installed")
     options = getattr(import_module(f"links.{module}"), name).job_options
     (line,) = (each for each in PAGE.text.splitlines() if re.match(rf"\| \[?`{name}`", each))
-    timed, ordered = (cell == "yes" for cell in line[2:-2].split(" | ")[-2:])
+    timed, ordered = line[2:-2].split(" | ")[-2:]
 
-    assert {each in options for each in ("delay", "due", "priority", "unique_key", "fair")} == {timed}
-    assert ("ordered" in options) == ordered
+    assert {each in options for each in ("delay", "due")} == {timed != "no"}
+    assert ("priority" in options) == (timed == "yes" or "priorities" in timed)
+    assert {each in options for each in ("unique_key", "fair")} == {timed == "yes"}
+    assert ("ordered" in options) == (ordered == "yes")

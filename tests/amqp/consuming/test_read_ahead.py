@@ -230,7 +230,7 @@ async def test_a_replay_passes_more_through_a_bounded_queue_than_it_holds(rabbit
 
 
 @shapes("4.3", "classic")
-async def test_a_job_warns_once_that_its_own_hold_is_full(rabbit, caplog):
+async def test_a_job_reports_that_its_own_hold_is_full(rabbit):
     broker = AmqpBroker(rabbit.url)
     name = f"job-{uuid.uuid4().hex}"
     hooks = Job(name, str, source=broker.queue(name, delays=Hold(2)))
@@ -243,10 +243,10 @@ async def test_a_job_warns_once_that_its_own_hold_is_full(rabbit, caplog):
         calls.append(delivery)
         return RetryAfter(300)
 
-    async with app.open(create=True):
+    async with app.open(create=True) as runtime:
         await app.publish_many(hooks, ["x"] * 10)
-        await until(lambda: len(calls) == 4)
-    assert caplog.text.count("raise the limit of Hold") == 1
+        await until(lambda: "reached the limit of 2 messages" in str(runtime.health()))
+    assert len(calls) < 10
 
 
 def test_the_report_of_held_retries_does_not_flap_at_the_limit():
