@@ -172,5 +172,6 @@ def test_the_table_lists_the_options_of_each_transport(module, name):
     timed, ordered = line[2:-2].split(" | ")[-2:]
 
     assert {each in options for each in ("delay", "due")} == {timed != "no"}
-    assert {each in options for each in ("priority", "unique_key", "fair")} == {timed == "yes"}
+    assert ("priority" in options) == (timed == "yes" or "priorities" in timed)
+    assert {each in options for each in ("unique_key", "fair")} == {timed == "yes"}
     assert ("ordered" in options) == (ordered == "yes")
