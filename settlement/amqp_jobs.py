@@ -19,13 +19,10 @@ import attrs
 
 from settlement.amqp import Accepted, Facts, Kept, Modified, SettlementAction
 from settlement.attempts import copied_headers
-from settlement.backoff import Backoff
 from settlement.delays import Stored
 from settlement.delivery import Delivery, OutgoingMessage, publishable
 from settlement.ledger import FinalStatus
-from settlement.outcomes import RetryAfter
 from settlement.plans import Plan, Publish, Wait
-from settlement.policy import Policy, RetryDecision
 
 __all__ = [
     "Waiting",
@@ -33,7 +30,6 @@ __all__ = [
     "copy_due_in",
     "decide_early",
     "kept_by_link",
-    "longest_delay",
     "priorities",
 ]
 
@@ -98,31 +94,6 @@ def copy_due_in(delay: float, delivery: Delivery[Any], attempt: int, retry_heade
     """Build a copy of a delivery that is due after `delay` seconds, and is then handled as this `attempt`."""
     headers = copied_headers(publishable(delivery.headers), attempt - 1, retry_header)
     return attrs.evolve(OutgoingMessage.of(delivery, deliver_after=delay), headers=headers)
-
-
-def longest_delay(policy: Policy) -> float:
-    """Return the longest delay that a policy is known to give a retry. Its own functions are not called."""
-    if policy.retry_decision(1) is not RetryDecision.BACK:
-        return 0.0
-    longest = 0.0
-    for answer in (policy.on_error, policy.on_undecodable, *policy.failures.values()):
-        if isinstance(answer, RetryAfter):
-            longest = max(longest, answer.delay)
-        elif isinstance(answer, Backoff):
-            longest = max(longest, _last_delay(answer, policy.max_attempts))
-    return longest
-
-
-def _last_delay(backoff: Backoff, max_attempts: int | None) -> float:
-    """Return the delay before the last attempt, without jitter."""
-    if backoff.factor == 1:
-        return backoff.initial
-    if max_attempts is None:
-        return backoff.maximum
-    try:
-        return min(backoff.initial * float(backoff.factor) ** (max_attempts - 2), backoff.maximum)
-    except OverflowError:
-        return backoff.maximum
 
 
 def priorities(highest: int) -> range:

@@ -12,10 +12,14 @@ import math
 import re
 from typing import Final
 
-__all__ = ["DUE_HEADER", "LONGEST_DELAY", "encode_due", "time_left"]
+from settlement.backoff import Backoff
+from settlement.outcomes import RetryAfter
+from settlement.policy import Policy, RetryDecision
 
-DUE_HEADER: Final = "x-due-at"
-"""The name of the header that holds the due time."""
+__all__ = ["DUE_HEADER", "LONGEST_DELAY", "encode_due", "longest_delay", "time_left"]
+
+DUE_HEADER: Final = "x-settlement-due"
+"""The name of the header that holds the due time. It must not be one that an application may be using already."""
 
 LONGEST_DELAY: Final = 10 * 366 * 86_400.0
 """The longest delay that a message can carry, in seconds: ten years.
@@ -48,3 +52,28 @@ def time_left(value: bytes | int, now: float) -> float | None:
     if left > LONGEST_DELAY + _CLOCK_DIFFERENCE:
         return None
     return max(left, 0.0)
+
+
+def longest_delay(policy: Policy) -> float:
+    """Return the longest delay that a policy is known to give a retry. Its own functions are not called."""
+    if policy.retry_decision(1) is not RetryDecision.BACK:
+        return 0.0
+    longest = 0.0
+    for answer in (policy.on_error, policy.on_undecodable, *policy.failures.values()):
+        if isinstance(answer, RetryAfter):
+            longest = max(longest, answer.delay)
+        elif isinstance(answer, Backoff):
+            longest = max(longest, _last_delay(answer, policy.max_attempts))
+    return longest
+
+
+def _last_delay(backoff: Backoff, max_attempts: int | None) -> float:
+    """Return the delay before the last attempt, without jitter."""
+    if backoff.factor == 1:
+        return backoff.initial
+    if max_attempts is None:
+        return backoff.maximum
+    try:
+        return min(backoff.initial * float(backoff.factor) ** (max_attempts - 2), backoff.maximum)
+    except OverflowError:
+        return backoff.maximum

@@ -253,28 +253,3 @@ def _dead_letter(delivery: Delivery[Any], facts: Facts, topic: str) -> Plan[JobA
         message = attrs.evolve(message, headers=headers)
     step = Publish(message, topic, required=required)
     return Plan(FinalStatus.DEAD_LETTERED, Acknowledge(), before=(step,), instead=Nack())
-
-
-def longest_delay(policy: Policy) -> float:
-    """Return the longest delay that a policy is known to give a retry. Its own functions are not called."""
-    if policy.retry_decision(1) is not RetryDecision.BACK:
-        return 0.0
-    longest = 0.0
-    for answer in (policy.on_error, policy.on_undecodable, *policy.failures.values()):
-        if isinstance(answer, RetryAfter):
-            longest = max(longest, answer.delay)
-        elif isinstance(answer, Backoff):
-            longest = max(longest, _last_delay(answer, policy.max_attempts))
-    return longest
-
-
-def _last_delay(backoff: Backoff, max_attempts: int | None) -> float:
-    """Return the delay before the last attempt, without jitter."""
-    if backoff.factor == 1:
-        return backoff.initial
-    if max_attempts is None:
-        return backoff.maximum
-    try:
-        return min(backoff.initial * float(backoff.factor) ** (max_attempts - 2), backoff.maximum)
-    except OverflowError:
-        return backoff.maximum

@@ -25,7 +25,8 @@ import trio
 
 from actors.supervision.admission import Admission
 from actors.supervision.share import FRESH, Share
-from links.abc import ConnectionState, in_background, log
+from links.abc import ConnectionState, log
+from links.background import if_slow
 from links.errors import LinkError
 from links.limit_store import LimitStore, Renewal
 from links.runtime import connection_of
@@ -164,7 +165,7 @@ class ShareKeeper:
         wishes = {holder: job.wish(share, now) for holder, (job, share) in self._holders.items()}
         request = Request(wishes, max(slow_until - now, 0.0), self._lead, after_outage=self._is_failing)
         try:
-            async with in_background(self._report_delay):
+            async with if_slow(SLOW, self._report_delay):
                 renewal = await self.store.renew(self.limit, request)
         except LinkError as error:
             self._degrade(error)
@@ -191,9 +192,7 @@ class ShareKeeper:
         for admission, _ in self._holders.values():
             admission.renewed(now)
 
-    async def _report_delay(self, task_status: trio.TaskStatus[None]) -> None:  # noqa: ASYNC114 -- started only above
-        task_status.started()
-        await trio.sleep(SLOW)
+    def _report_delay(self) -> None:
         if not self._is_failing:  # An error says more.
             self._degrade(self._too_slow(SLOW))
 

@@ -30,10 +30,10 @@ from links.errors import LinkBroken, LinkRefused, PublishNotAccepted
 from links.publishing import Confirmation
 from links.runtime import READING_POLICY
 from settlement.amqp import Accepted, Delays, Kept, SettlementAction
-from settlement.amqp_jobs import Waiting, copy_due_in, decide_early, kept_by_link, longest_delay
+from settlement.amqp_jobs import Waiting, copy_due_in, decide_early, kept_by_link
 from settlement.delays import Hold, Native, Scheduled
 from settlement.delivery import Delivery
-from settlement.due_times import DUE_HEADER, LONGEST_DELAY
+from settlement.due_times import DUE_HEADER, LONGEST_DELAY, longest_delay
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Drop, Duration
 from settlement.plans import Plan

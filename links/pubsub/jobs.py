@@ -30,7 +30,7 @@ from links.pubsub.wait_source import WaitSource
 from links.pubsub.wait_topic import WaitTopic
 from settlement.backoff import Backoff
 from settlement.delivery import Delivery, OutgoingMessage
-from settlement.due_times import DUE_HEADER
+from settlement.due_times import DUE_HEADER, longest_delay
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, RetryAfter
 from settlement.plans import Plan, Publish
@@ -46,7 +46,6 @@ from settlement.pubsub_jobs import (
     decide_uncopied,
     decide_unpublished,
     delivery_limit,
-    longest_delay,
 )
 
 __all__ = ["JobSource"]
