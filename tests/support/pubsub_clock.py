@@ -15,12 +15,13 @@ from typing import Any, Final
 import pytest
 import trio
 
+from links import due_times
 from links.pubsub import asyncio_bridge, connection
 from links.pubsub.embedded import service
 from links.pubsub.link import PubSubLink
 from tests.support.waiting import Pace
 
-__all__ = ["FastClock", "fast_clock"]
+__all__ = ["Calendar", "FastClock", "calendar", "fast_clock"]
 
 SPEED: Final = 20.0
 STEP: Final = 0.005
@@ -73,7 +74,7 @@ class FastClock(trio.abc.Clock):
 
 @pytest.fixture
 def fast_clock(monkeypatch: pytest.MonkeyPatch) -> FastClock:
-    """Put trio, the asyncio loop and the embedded service on one `FastClock`. Must be an argument of the test."""
+    """Put trio, asyncio, due times and the embedded service on one `FastClock`. Must be an argument of the test."""
     clock, epoch = FastClock(), time.time()
 
     class Selector(selectors.DefaultSelector):
@@ -86,6 +87,7 @@ def fast_clock(monkeypatch: pytest.MonkeyPatch) -> FastClock:
 
     monkeypatch.setattr(asyncio_bridge, "SelectorEventLoop", lambda: ThreadLoop(Selector()))
     monkeypatch.setattr(service, "time", SimpleNamespace(time=lambda: epoch + clock.now))
+    monkeypatch.setattr(due_times, "wall_time", lambda: epoch + clock.now)
     for owner, name in [
         (connection, "_ready"),
         (connection.PubSubConnection, "call"),
@@ -94,3 +96,25 @@ def fast_clock(monkeypatch: pytest.MonkeyPatch) -> FastClock:
     ]:
         monkeypatch.setattr(owner, name, clock.at_normal_speed(getattr(owner, name)))
     return clock
+
+
+class Calendar:
+    """The time of day of the embedded service and of due times. Advance it only while no worker is running."""
+
+    def __init__(self) -> None:
+        self._ahead = 0.0
+
+    def time(self) -> float:
+        return time.time() + self._ahead
+
+    def advance(self, seconds: float) -> None:
+        self._ahead += seconds
+
+
+@pytest.fixture
+def calendar(monkeypatch: pytest.MonkeyPatch) -> Calendar:
+    """Let a test skip hours or days between two runs of an app."""
+    calendar = Calendar()
+    monkeypatch.setattr(service, "time", calendar)
+    monkeypatch.setattr(due_times, "wall_time", calendar.time)
+    return calendar
