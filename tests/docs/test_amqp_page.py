@@ -23,7 +23,7 @@ def test_example(tmp_path):
 
 async def test_the_subscription_runs_without_warnings(capsys, caplog):
     async with EmbeddedBroker().serve() as url:
-        orders = PAGE.load()["subscribe"](url)
+        orders = Page("subscriptions-on-brokers").load(only=0)["subscribe"](url, PAGE.load()["ship"])
         async with open_runtime(orders) as runtime:
             await orders.source.broker.publisher("orders").publish(b"a lamp", metadata=Metadata(subject="paid", ttl=60))
             await runtime.wait_for("orders", acked=1, within=PATIENCE)

@@ -29,14 +29,15 @@ def test_example(tmp_path):
 async def test_the_subscription_runs_without_warnings(capsys, caplog):
     async with EmbeddedPubSub().serve() as address:
         broker = PubSubBroker("my-project", emulator=address)
-        async with open_runtime(PAGE.load()["subscribe"](broker)) as runtime:
+        subscribe = Page("subscriptions-on-brokers").load(only=1)["subscribe"]
+        async with open_runtime(subscribe(broker, PAGE.load()["ship"])) as runtime:
             await broker.publisher("orders").publish(b"a lamp")
             await runtime.wait_for("orders", acked=1, within=PATIENCE)
     assert (capsys.readouterr().out, caplog.records) == ("shipping a lamp\n", [])
 
 
 def test_the_range_of_retry_limits_matches_the_code():
-    assert f"{CAP_RANGE[0]} to {CAP_RANGE[-1]} attempts" in PAGE.text
+    assert f"{CAP_RANGE[0]} to {CAP_RANGE[-1]} attempts" in Page("subscriptions-on-brokers").text
 
 
 def test_the_cost_of_a_days_wait_matches_the_code():

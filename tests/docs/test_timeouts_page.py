@@ -23,11 +23,6 @@ def constant(name):
 
 
 SOURCES = {
-    "handle: within": default("actors:Subscription", "within"),
-    "handle: stuck_after": default("actors:Subscription", "stuck_after"),
-    "App: grace": default("actors:Runtime", "grace"),
-    "App: close_timeout": default("actors:Runtime", "close_timeout"),
-    "App: outage_timeout": default("actors:Runtime", "outage_timeout"),
     "Portal: start_timeout": default("actors.portal:Portal", "start_timeout"),
     "Lease: duration": lambda: pkgutil.resolve_name("links.sql:Lease")().duration,
     "PostgreSQL URL: connect_timeout": constant("links.sql.postgres.dial:_CONNECT_TIMEOUT"),

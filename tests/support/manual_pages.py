@@ -19,10 +19,11 @@ class Page:
     def blocks(self, language: str) -> list[str]:
         return re.findall(rf"```{language}\n(.*?)```", self.text, re.DOTALL)
 
-    def load(self) -> dict[str, Any]:
-        """Execute all Python blocks in one namespace, as an import would, and return the namespace."""
+    def load(self, only: int | None = None) -> dict[str, Any]:
+        """Execute the Python blocks, or `only` one, in one namespace, as an import would, and return the namespace."""
+        blocks = self.blocks("python")
         names: dict[str, Any] = {"__name__": __name__}
-        for block in self.blocks("python"):
+        for block in blocks if only is None else [blocks[only]]:
             exec(block, names)  # noqa: S102 -- our own page
         return names
 
