@@ -1,14 +1,13 @@
 """Use tables in SQLite, PostgreSQL, MySQL or MariaDB as message queues.
 
-Define a table, then get a queue and a publisher for it from a `SqlBroker`::
+Give a `SqlBroker` to an `App`, and each `Job` is a table. `insert` publishes a job in a transaction of your own::
 
-    orders = Table.standard("orders")
-    broker = SqlBroker("sqlite:///shop.db")
-    await broker.create(orders)
-    queue = broker.queue(orders)
-    publisher = broker.publisher(orders)
+    SHIP_ORDER = Job("ship_order", Order)
+    app = App(SqlBroker("sqlite:///shop.db"))
+    insert(connection, SHIP_ORDER, Order("lamp"))
 
-For an existing table, name its columns with `Table`. Only `SqlBroker.create` creates tables, and nothing alters them.
+For an existing table, name its columns with `Table`. `SqlBroker.queue` and `SqlBroker.publisher` take one, for a plain
+`Subscription`. Tables are created only on request, as by `SqlBroker.create`, and nothing alters them.
 
 A consumer claims rows with one of three strategies: `Lease`, `RowLock` or `AdvisoryLock`. A handler can use
 `transaction` to commit its writes together with its `Ack`. On any other transport, an `Inbox` makes those writes take

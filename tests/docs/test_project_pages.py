@@ -1,5 +1,6 @@
 """The list of public modules, and the pages that the source code cites."""
 
+import pkgutil
 import re
 
 import pytest
@@ -8,11 +9,22 @@ from tests.compat.public_api import MODULES, PACKAGES
 from tests.support.manual_pages import Page
 from tests.support.programs import ROOT
 
+PUBLIC = Page("compatibility").text.partition("## Public modules\n\n")[2].split("\n\n")
+"""The paragraphs of that section."""
+OUR_NAME = r"`((?:actors|links\.)[\w.]*)`"
+
 
 def test_the_compatibility_page_lists_the_modules_that_are_checked():
-    section = Page("compatibility").text.partition("## Public modules")[2].partition("##")[0]
-    listed = set(re.findall(r"`((?:actors|links\.)[\w.]*)`", section))
+    _introduction, modules, *_ = PUBLIC
+    listed = set(re.findall(OUR_NAME, modules))
     assert listed == {name for name in MODULES if not name.startswith("settlement")}
+
+
+@pytest.mark.amqp
+@pytest.mark.parametrize("name", re.findall(OUR_NAME, PUBLIC[2]))
+def test_the_further_public_names_exist(name):
+    pytest.importorskip("proton", reason="python-qpid-proton is not installed")
+    assert pkgutil.resolve_name(name)
 
 
 @pytest.mark.slow

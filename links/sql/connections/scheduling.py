@@ -83,7 +83,7 @@ class Waiting(Hashable, Protocol):
         number: Its place in the order of arrival.
         arrival: The age of the scheduler when it arrived.
         blocked_at: When it first had to wait for a lock.
-        long_tries: How often it has been in a batch with `Role.LONG_TRY`.
+        long_tries: How many times it has been in a batch with `Role.LONG_TRY`.
     """
 
     lane: Lane

@@ -57,7 +57,7 @@ _MAX_ABANDONED: Final = 1000
 _CHECKS_PER_INTERVAL: Final = 8
 """How often the connections are checked within one heartbeat interval, or within the allowed silence."""
 _TRANSIT_WAITS: Final = 3
-"""How often the watch sleeps for `TIMING.reply_in_transit` before it closes a connection that seems dead."""
+"""How many times the watch sleeps for `TIMING.reply_in_transit` before it closes a connection that seems dead."""
 
 
 class _Traffic(NamedTuple):
