@@ -72,7 +72,7 @@ class Database:
         self._use(dialect)
         self._attached: _Attached = {}
         self._problems: dict[tuple[str, PollSchedule], Problems | None] = {}
-        """Where to report problems to the subscription of each attached link, by the link's table and poll schedule."""
+        """Each attached subscription's record of problems, by its link's table and poll schedule."""
         self._consumers: dict[Consumer, None] = {}
         self._probe: Submission[Any] | None = None
         self._writers: dict[Table[Any], TableWriter] = {}
