@@ -6,8 +6,6 @@ import time
 from collections.abc import Mapping
 from typing import Any, Final
 
-import trio
-
 from settlement.key_limits import pace_of
 from settlement.limits import Limit
 from settlement.spacing import AnswerTimes
@@ -25,10 +23,12 @@ class LateClaims:
         self._late_claims: dict[Any, int] = {}
         """By id, how many claims of a row have been late in succession. A large row makes each of its claims late."""
 
-    def deadlines(self, limit: Limit, asked_at: Mapping[Any, float]) -> dict[Any, float]:
-        """Return each row's `Received.start_by`, given by id when its lease was asked for, by `time.monotonic`."""
+    def deadlines(self, limit: Limit, asked_at: Mapping[Any, float], now: float) -> dict[Any, float]:
+        """Return each row's `Received.start_by`, given by id when its lease was asked for, by `time.monotonic`.
+
+        `now` and the results are on trio's clock.
+        """
         grace = pace_of(limit).grace
-        now = trio.current_time()
         answered_at = time.monotonic()
         lateness = {asked: self._answers.lateness_of(answered_at - asked) for asked in {*asked_at.values()}}
 

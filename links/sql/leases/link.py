@@ -378,7 +378,7 @@ class LeaseLink(SqlLink[R]):
 
     def _note_limited(self, limit: Limit, claim: FairClaim, claimed: Iterable[Received[R]]) -> None:
         """Tell the runtime how soon rows that were claimed under a limit must start, and warn of any without a key."""
-        deadlines = self._late_claims.deadlines(limit, claim.asked_at)
+        deadlines = self._late_claims.deadlines(limit, claim.asked_at, trio.current_time())
         for received in claimed:
             if received.delivery.key is not None:
                 received.start_by = deadlines[received.token.id]
