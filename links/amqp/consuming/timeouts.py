@@ -72,7 +72,7 @@ class RepeatedLosses:
                 "using an attempt, and may never finish. Give the handler a within= that it can keep, and raise "
                 "RabbitMQ's consumer_timeout if that is below its default of 30 minutes",
             )
-            while trio.current_time() < self._reported_until:
+            while trio.current_time() < self._reported_until:  # noqa: ASYNC110 -- each loss moves the deadline
                 await trio.sleep_until(self._reported_until)
             self._repeated = trio.Event()
             self._lost_at = None

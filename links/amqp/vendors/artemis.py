@@ -235,13 +235,13 @@ class ArtemisManagement:
             rows = await self._list_queues(field, value, 2)  # Two rows tell whether exactly one queue matches.
             if len(rows) == 1 and rows[0][field] == value:
                 row = rows[0]
-                figures = (int(row[each]) for each in _FIGURES)
+                figures = [int(row[each]) for each in _FIGURES]
+                figures.append(int(row.get("ringSize", -1)))  # Artemis reports the ring size from 2.17 on.
                 flags = {name for name, flag in row.items() if str(flag).lower() == "true"}
                 return ArtemisQueue(
                     row["name"],
                     row["address"],
                     *figures,
-                    ring_size=int(row.get("ringSize", -1)),  # Artemis reports it from 2.17 on.
                     last_value=bool(row.get("lastValueKey")) or "lastValue" in flags,
                     purged="purgeOnNoConsumers" in flags,
                     auto_delete="autoDelete" in flags,
