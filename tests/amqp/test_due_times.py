@@ -138,9 +138,7 @@ async def test_crashes_use_no_attempt_of_a_message_that_waits(site, monkeypatch)
         async with app.broker.queue(site.name).attach("crash", lambda *_: None, PATIENCE) as link:
             (received,) = await link.receive(1)
             received.started = True  # The link then returns it as failed, as a broker does after a crash.
-            link.stop = lambda: None
             await link.give_back([received])
-            del link.stop
     async with site.app().open() as runtime:
         await site.wait_for(runtime, delayed=1)
     shift_clock(monkeypatch, HOURS)
