@@ -32,7 +32,8 @@ WAIT = full_name("subscription", "orders.wait")
 
 @pytest.fixture
 def shop(embedded, address):
-    return Shop(embedded, address)
+    """A drain lets the relay finish, because a message would return twice if it were cancelled after its publish."""
+    return Shop(embedded, address, grace=PATIENCE)
 
 
 async def succeed(delivery):
@@ -96,7 +97,9 @@ async def test_deploys_keep_the_delay_the_attempts_and_the_message(calendar, sho
     assert {DUE_HEADER, RETRY_HEADER}.isdisjoint(dead.attributes)
 
 
-async def test_a_drain_hands_over_the_attempt_that_it_interrupts(shop):
+async def test_a_drain_hands_over_the_attempt_that_it_interrupts(embedded, address):
+    shop = Shop(embedded, address)
+
     async def handler(delivery):
         if len(shop.calls) == 1:
             raise ConnectionError

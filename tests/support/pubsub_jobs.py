@@ -15,7 +15,9 @@ async def fail(delivery):
 
 
 class Shop:
-    def __init__(self, embedded, address, *, source=None, close_timeout=PATIENCE, max_restarts=5, **options):
+    def __init__(
+        self, embedded, address, *, source=None, grace=0.01, close_timeout=PATIENCE, max_restarts=5, **options
+    ):
         self.address = address
         self.embedded = embedded
         self.store = embedded.service.store
@@ -23,7 +25,7 @@ class Shop:
         if source is not None:
             options["source"] = broker.subscription("orders", **source)
         self.job = Job("orders", int, **options)
-        self.app = App(broker, grace=0.01, close_timeout=close_timeout, max_restarts=max_restarts)
+        self.app = App(broker, grace=grace, close_timeout=close_timeout, max_restarts=max_restarts)
         self.calls = []
         self.times = []
 
