@@ -167,8 +167,8 @@ class OutgoingMessage:
         durable: Ask the broker to keep the message across a restart, because it replaces one that is being removed.
             Transports without such a flag ignore it, and so does `AmqpBroker(durable=False)`. If False, the default,
             the publisher's setting applies.
-        priority: For queue tables and the memory transport: lower values are delivered first. None means the column's
-            default, which is normally 0. Other transports refuse a message that has one.
+        priority: For queue tables, the memory transport and jobs on AMQP: lower values are delivered first. None means
+            the default, which is normally 0. Other destinations refuse a message that has one.
         member_of: The job set that the message is a member of. It needs a table or an in-memory queue that has members.
     """
 
