@@ -121,7 +121,8 @@ async def test_the_stop_timeouts_exceed_the_slowest_shutdown(with_app, monkeypat
         began = trio.current_time()
     took = trio.current_time() - began
 
-    formula = re.findall(r"`(grace \+ .*?)`", PAGE.text)[0 if with_app else 1]
+    page = PAGE if with_app else Page("subscriptions")
+    (formula,) = re.findall(r"`(grace \+ .*?)`", page.text)
     stated = eval(formula, {**DEFAULTS})  # noqa: S307 -- our own page
     assert stated - DEFAULTS["close_timeout"] < took <= stated < min(STOP_TIMEOUTS)
     assert not with_app or f"which is {stated:g} by" in PAGE.text
