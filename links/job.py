@@ -174,6 +174,7 @@ class Job(Generic[T]):
         self.name = name
         self.model = model
         self.source = source
+        self._set_roles = _roles_of(self.options, source)
         self.broker = broker if source is None else source.broker
         try:
             self.decode = from_json(model, lax=lax)
@@ -218,7 +219,11 @@ class Job(Generic[T]):
 
 def set_roles(job: Job[Any]) -> SetRoles:
     """Internal. Return what a job's messages can be in job sets, according to its options or its own table."""
-    table = job.options.get("table") or getattr(job.source, "table", None)
-    member = "member" in job.options or getattr(table, "member_of", None) is not None
-    closing = "closing" in job.options or getattr(table, "closing", False) is True
+    return job._set_roles  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def _roles_of(options: dict[str, Any], source: Source[Any] | None) -> SetRoles:
+    table = options.get("table") or getattr(source, "table", None)
+    member = "member" in options or getattr(table, "member_of", None) is not None
+    closing = "closing" in options or getattr(table, "closing", False) is True
     return SetRoles(member, closing)
