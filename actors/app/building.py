@@ -235,5 +235,5 @@ def check_message_options(job: Job[Any], broker: Broker, options: list[str]) -> 
         for option in {"unique_key", "priority"}.intersection(options) - job.options.keys():
             raise ValueError(
                 f"job {job.name!r} needs {option} for this schedule or message, so nothing was published; declare it "
-                f"as Job(…, {option}=True), which adds a column to its table"
+                f"as Job(…, {option}=True), which changes its queue or table"
             )

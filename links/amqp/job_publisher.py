@@ -170,6 +170,11 @@ class JobPublisher(AmqpPublisher):
                 self._looked_up_on = connection.number
 
     def _encode(self, message: OutgoingMessage) -> bytes:
+        retry_header = self._broker.retry_header
+        if message.original is None and message.headers and retry_header in message.headers:
+            # A handler has passed its own headers on, and the new job must not begin with that handler's attempts.
+            headers = {name: value for name, value in message.headers.items() if name != retry_header}
+            message = attrs.evolve(message, headers=headers)
         if self._has_priorities:
             raw = super()._encode(attrs.evolve(message, priority=None))
             raw = with_metadata(raw, Metadata(priority=amqp_priority(message.priority)))

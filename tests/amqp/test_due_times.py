@@ -181,6 +181,23 @@ async def test_a_slow_clock_changes_neither_the_delays_nor_the_attempts(site, mo
 
 
 @on("artemis")
+async def test_a_job_that_gets_the_headers_of_a_retry_begins_at_attempt_1(site):
+    passed_on = []
+
+    def outcome(delivery):
+        passed_on.append(delivery.headers)
+        return RetryAfter(0.01) if (delivery.message, delivery.attempt) == (1, 1) else None
+
+    async with (app := site.app(outcome)).open(create=True) as runtime:
+        await app.publish(site.job, 1, headers={"tenant": b"acme"})
+        await site.wait_for(runtime, acked=1)
+        await app.publish(site.job, 2, headers=passed_on[-1])
+        await site.wait_for(runtime, acked=2)
+    assert site.calls == [(1, 1), (1, 2), (2, 1)]
+    assert passed_on[-1]["tenant"] == b"acme"
+
+
+@on("artemis")
 async def test_artemis_is_given_a_time_and_not_a_delay(site):
     """It would begin a delay again at each restart."""
     annotations = []

@@ -25,7 +25,7 @@ import links.amqp.consuming.link
 import links.amqp.embedded.broker
 import links.amqp.embedded.exchange
 import links.amqp.embedded.store
-import links.amqp.publisher
+import links.due_times
 from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
 from links.amqp.embedded.exchange import Consumer as BrokerLink
 from links.amqp.embedded.server_connection import ServerConnection
@@ -263,7 +263,7 @@ def virtual_wall() -> Generator[None]:
     """Make the wall clock follow trio's clock, so that broker-side delays run in virtual time."""
     wall = SimpleNamespace(time=lambda: _EPOCH + trio.current_time())
     with pytest.MonkeyPatch.context() as patch:
-        for module in (links.amqp.embedded.exchange, links.amqp.consuming.link, links.amqp.publisher):
+        for module in (links.due_times, links.amqp.consuming.link):
             patch.setattr(module, "time", wall)
         yield
 
