@@ -24,7 +24,7 @@ from tests.servers.folders import new_folder
 from tests.servers.packages import Unavailable
 from tests.support.programs import ROOT
 
-TIME_LIMIT = 15 * 60 - 10
+TIME_LIMIT = 18 * 60 - 10
 """The seconds after which a run is aborted, which leaves time to clean up."""
 PLAY_LIMIT = TIME_LIMIT - 70
 """The seconds after which the faults end, which leaves time to read the server's state."""

@@ -15,7 +15,7 @@ from tests.chaos.configurations import (
     Configuration,
 )
 from tests.chaos.history import CONCLUSIVE, FAILED, NOTICE, Episode, History
-from tests.chaos.messages import BAD, DELAY, LONG_KINDS, UNHEALTHY, original
+from tests.chaos.messages import BAD, DELAY, DELAYED, LONG_DELAY, LONG_KINDS, POSTPONED, UNHEALTHY, original
 
 SETTLING = 1.0
 """The seconds after a handler's return in which its settlement may still be on its way."""
@@ -659,6 +659,27 @@ def no_early_retry(case):
             yield Miss("no early retry", "A delayed retry came early.", example)
 
 
+def long_delays_are_kept(case):
+    """No fault excuses an early call here. All copies of a message count, because waiting can replace it with one."""
+    for kind in case.configuration.long_delays if case.episode.long_delays else ():
+        publishes = [each for each in case.confirmed if each.kind == kind]
+        if not publishes:
+            yield Miss("no early retry", "No message had a long delay, so nothing was shown.", kind)
+        for publish in publishes:
+            calls = case.calls(publish)
+            waits_from = publish.start
+            if kind == POSTPONED and calls:
+                waits_from = calls.pop(0).end
+            attempt = 1 if kind == DELAYED else 2
+            for call in calls:
+                if call.start < waits_from + LONG_DELAY - CLOCK_ERROR:
+                    example = f"{call.message} after {call.start - waits_from:.1f} s"
+                    yield Miss("no early retry", "A message with a long delay started before it was due.", example)
+                if call.attempt != attempt:
+                    example = f"{call.message} on attempt {call.attempt}"
+                    yield Miss("attempts", "A long delay changed the attempt.", example)
+
+
 def limits_hold(case):
     slots = case.configuration.slots or math.inf
     rate = case.configuration.rate or math.inf
@@ -741,6 +762,7 @@ RULES = (
     one_holder,
     a_cut_off_worker_gives_up_first,
     no_early_retry,
+    long_delays_are_kept,
     limits_hold,
     slots_come_back,
     a_slow_down_is_obeyed,

@@ -7,7 +7,7 @@ import zlib
 
 import attrs
 
-from tests.chaos.messages import BAD, LAST, PLAIN, RETRY, THROTTLED
+from tests.chaos.messages import BAD, DELAYED, LAST, PLAIN, POSTPONED, RETRY, THROTTLED
 
 MAX_ATTEMPTS = 8
 APP_MAX_ATTEMPTS = 5
@@ -179,6 +179,13 @@ class Configuration:
         if kind in (THROTTLED, LAST) and not self.refunds:
             return RETRY if self.ordered else THROTTLED
         return kind
+
+    @property
+    def long_delays(self):
+        """The kinds of message with `LONG_DELAY` that it gets. Only an app on a broker gives them a due time."""
+        if self.claim or not self.app_jobs:
+            return ()
+        return (POSTPONED,) if self.classic else (POSTPONED, DELAYED)
 
     @property
     def stores_delays(self):

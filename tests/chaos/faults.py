@@ -10,10 +10,10 @@ from functools import partial
 import attrs
 
 from tests.chaos.checker import BACKLOG_WAIT, SETTLING
-from tests.chaos.configurations import AMQP, LEASE, SERVERS
+from tests.chaos.configurations import AMQP, BROKER_RECOVERY, LEASE, SERVERS
 from tests.chaos.history import NOTICE
 from tests.chaos.lab import EVERYONE, START_TIMEOUT, WORKERS
-from tests.chaos.messages import MIX, PLAIN, POISON, RETRY, THROTTLED
+from tests.chaos.messages import DELAYED, LONG_DELAY, MIX, PLAIN, POISON, POSTPONED, RETRY, THROTTLED
 from tests.chaos.network import Proxy
 
 A = ("a",)
@@ -24,6 +24,8 @@ LONG = NOTICE + 3.0
 ROUND_TRIP = 0.5
 """Ample time for a request or a reply to arrive and be dealt with."""
 SLOW_COMMIT = 2.5
+LONG_DELAYS = 12
+"""How many retries and how many delayed jobs of each app wait for `LONG_DELAY`."""
 
 
 @attrs.frozen
@@ -136,6 +138,44 @@ def rolling_update(lab):
     lab.inject()
     for role in WORKERS:
         restart_worker(lab, role)
+
+
+def long_delays(lab):
+    """Deploy twice, kill a worker and restart the server while the apps' retries and delayed jobs wait.
+
+    The kill follows the deploys, because a crash may end the delay of a retry that is held where it has failed. The
+    fault ends when the last message is due. Other messages flow slowly until all have been handled.
+    """
+
+    def published(*kinds):
+        return [each for each in lab.history.publishes.values() if each.kind in kinds and each.confirmed]
+
+    def all_wait():
+        has_all = len(published(POSTPONED, DELAYED)) == expected
+        calls = [lab.history.calls.get(each.message) for each in published(POSTPONED)]
+        return has_all and all(each and each[-1].outcome == "RetryAfter" for each in calls)
+
+    def all_handled():
+        return all(lab.history.conclusions(each.message) for each in published(POSTPONED, DELAYED))
+
+    expected = LONG_DELAYS * sum(len(each.long_delays) for each in lab.history.configurations.values())
+    lab.publish("slow_down", factor=5)
+    lab.children["publisher"].tell("postpone", count=LONG_DELAYS)
+    lab.wait(NOTICE, all_wait)
+    due = time.monotonic() + LONG_DELAY
+    lab.wait(SETTLING)
+    lab.inject()
+    for role in 2 * WORKERS:
+        restart_worker(lab, role)
+    replace_worker(lab)
+    lab.wait(START_TIMEOUT, lab.have_started)
+    if not lab.backend.lacks("restart"):
+        lab.backend.stop()
+        lab.backend.start()
+    lab.wait(due - time.monotonic())
+    lab.episode.healed = time.monotonic()
+    lab.wait(BROKER_RECOVERY, all_handled)
+    lab.publish("slow_down", factor=1)
 
 
 def lose_machine(lab):
@@ -306,5 +346,6 @@ FAULTS = dict(
         _fault("slow-commits", slow_commits, "slow commits", gentle=True),
         _fault("service-down", service_down, gentle=True, service_down=True),
         _fault("service-down-restarts", service_down_with_restarts, interrupts=WORKERS, service_down=True),
+        _fault("long-delays", long_delays, servers=(*AMQP, "pubsub"), interrupts=WORKERS, long_delays=True),
     ]
 )

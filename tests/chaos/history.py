@@ -124,6 +124,8 @@ class Episode:
     """From when until when both workers were running while the broker refused or blocked publishes."""
     invisible: bool = False
     """Whether no surviving process can see the fault."""
+    long_delays: bool = False
+    """Whether each configuration has messages of its `long_delays` waiting."""
     refuses_calls: bool = False
     """Whether the handlers' API answers 429 for a while, so that they slow their limit down."""
     limits_down: bool = False

@@ -23,12 +23,18 @@ OUTLASTS = "outlasts"
 """The same until the outage is over, and the lease that it had before would have ended."""
 COMES_DUE = "comes-due"
 """Published with a delay that ends during an outage, so that there is work when the server returns."""
+POSTPONED = "postponed"
+"""Retried after `LONG_DELAY` on its first attempt, and then acknowledged."""
+DELAYED = "delayed"
+"""Published with `LONG_DELAY`, and then acknowledged."""
 
 LONG_KINDS = (ENDS_DURING, OUTLASTS)
 UNHEALTHY = (POISON, BAD)
 MIX = (PLAIN,) * 13 + (RETRY, THROTTLED, POISON) * 2 + (BAD,)
 DELAY = 4.0
 """The seconds for which a retry is delayed."""
+LONG_DELAY = 100.0
+"""The seconds of a delay that outlasts deploys. On Pub/Sub, a worker keeps a retry for at most 60."""
 HEADER = "lab-message"
 """Repeats the message's id, to show that headers survive."""
 STAMP = "x-lab-stamp"

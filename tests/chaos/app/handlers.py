@@ -19,8 +19,10 @@ from tests.chaos.messages import (
     DELAY,
     HEADER,
     LAST,
+    LONG_DELAY,
     LONG_KINDS,
     POISON,
+    POSTPONED,
     RETRY,
     STAMP,
     THROTTLED,
@@ -155,6 +157,8 @@ class Handlers:
             return DeadLetter("poison")
         if refused := self._seconds_refused():
             return RetryAfter(refused, counted=False, slow_down=limit_of(self.configuration))
+        if kind == POSTPONED and delivery.attempt == 1:
+            return RetryAfter(LONG_DELAY)
         # A message that a fault has already held up is not delayed, because that would count as time to recover.
         fresh = time.monotonic() < delivery.message["sent"] + DELAY
         if crowded_file(self.folder).exists():  # every message is held up, and is to be delayed once nonetheless

@@ -34,14 +34,16 @@ def limit_of(configuration):
 class Jobs:
     """The jobs of a configuration. This object is also the publisher of its route.
 
-    `source_of` returns the source for a job's name. It serves only to shorten leases: each kill waits for one to end,
-    so with their default length a run would exceed its time limit. `limits` is that of `App`.
+    `source_of` returns the source for a job's name, and `lease` is that of `App.handle`. They serve only to shorten
+    leases: each kill waits for one to end, so with their default length a run would exceed its time limit. `limits` is
+    that of `App`.
     """
 
-    def __init__(self, configuration, broker, source_of=lambda _name: None, limits=None):
+    def __init__(self, configuration, broker, source_of=lambda _name: None, limits=None, lease=None):
         self._configuration = configuration
         self._broker = broker
         self._limits = limits
+        self._lease = LEASE if configuration.tenants else lease
         if configuration.tenants:  # a fair job cannot have a source
             self._jobs = [Job(name, Message, fair=True) for name in configuration.queues]
         else:
@@ -58,18 +60,18 @@ class Jobs:
         """Return an async context manager in which `publish` works."""
         return self._publishing_app.open(consume=False)
 
-    async def publish(self, body, headers, *, key):
+    async def publish(self, body, headers, *, key, delay=None):
         """Publish a message to the job that its id selects."""
         message = json.loads(body)
         job = self._jobs[self._configuration.job_of(message["message"])]
-        await self._publishing_app.publish(job, message, headers=headers, key=key)
+        await self._publishing_app.publish(job, message, headers=headers, key=key, delay=delay)
 
     def worker(self, handler, observer):
         """Return an app whose first jobs publish their messages to later ones, which have this handler."""
         app = App(self._broker, grace=GRACE, observers=[observer], limits=self._limits)
         options = {"concurrency": self._configuration.concurrency, "limited_by": limit_of(self._configuration)}
-        if self._configuration.tenants:
-            options["lease"] = LEASE
+        if self._lease is not None:
+            options["lease"] = self._lease
 
         async def forward(delivery):
             job = self._jobs[self._configuration.last_job_of(delivery.message["message"])]

@@ -53,6 +53,14 @@ class Streams:
             options = {"delay": delay} if kind == messages.COMES_DUE else {}
             await self._publish(configuration, route, message, kind, 0, **options)
 
+    def postpone(self, count):
+        """Publish so many messages of each of a configuration's `long_delays` now."""
+        for configuration, route in self._process.routes.items():
+            for kind in configuration.long_delays * count:
+                delay = messages.LONG_DELAY if kind == messages.DELAYED else None
+                publish = partial(self._publish, delay=delay)
+                self._nursery.start_soon(publish, configuration, route, self._new_id(configuration), kind, 0)
+
     def flood(self, count, kind, job):
         """Publish so many messages to every configuration as fast as possible, to one `job` unless that is None."""
         for configuration, route in self._process.routes.items():

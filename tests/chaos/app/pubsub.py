@@ -1,6 +1,5 @@
 """The route of a configuration through a Pub/Sub topic and its subscription."""
 
-from functools import partial
 from urllib.parse import urlsplit
 
 from links.pubsub import PubSubBroker
@@ -16,8 +15,7 @@ def broker_at(url):
 
 
 def jobs(configuration, url):
-    broker = broker_at(url)
-    return Jobs(configuration, broker, partial(broker.subscription, ack_deadline=int(LEASE)))
+    return Jobs(configuration, broker_at(url), lease=LEASE)
 
 
 def route(configuration, url, _folder):

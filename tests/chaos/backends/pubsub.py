@@ -91,7 +91,10 @@ class PubSub(Backend):
     def leftovers(self, configuration):
         self._leases_end = self._leases_end or time.monotonic() + LEASE + 1  # a leased message cannot be pulled
         time.sleep(max(self._leases_end - time.monotonic(), 0))
-        waiting = [each for name in configuration.queues for each in self._take_all(name)]
+        names = configuration.queues
+        if configuration.app_jobs:
+            names += [f"{name}.wait" for name in configuration.queues]
+        waiting = [each for name in names for each in self._take_all(name)]
         dead = [each for name in configuration.dead_letter_queues for each in self._take_all(name)]
         return Leftovers.of(waiting, dead, *self.read_inbox(configuration))
 
