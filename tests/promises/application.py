@@ -5,6 +5,8 @@ Its retries, leases, prefetch and dead letters have their defaults. Only the two
 
 import os
 import signal
+import time
+from collections import defaultdict
 from dataclasses import dataclass
 
 import trio
@@ -37,6 +39,15 @@ class Task:
     kind: str
 
 
+@dataclass
+class Call:
+    """One call of a handler. Its times are seconds since the Unix epoch, and `failed` is None unless it has failed."""
+
+    attempt: int
+    started: float
+    failed: float | None = None
+
+
 class Journal:
     """A file of events, each with a subject, that outlives a killed process."""
 
@@ -64,6 +75,7 @@ class Shop:
     Attributes:
         seconds_of_work: How long a call takes.
         running: How many calls are in progress.
+        calls: By the name of a task, its calls in this process.
     """
 
     def __init__(self, broker, prefix, journal):
@@ -71,6 +83,7 @@ class Shop:
         self.journal = journal
         self.seconds_of_work = 0
         self.running = 0
+        self.calls = defaultdict(list)
         self.mails = Job(f"{prefix}_mails", Task)
         self.images = Job(f"{prefix}_images", Task)
         self.postings = Job(f"{prefix}_postings", Task, ordered="ordered" in broker.job_options)
@@ -83,6 +96,8 @@ class Shop:
 
     async def _handle(self, delivery):
         task = delivery.message
+        call = Call(delivery.attempt, time.time())
+        self.calls[task.name].append(call)
         self.journal.write("started", task.name)
         self.journal.write("attempt", delivery.attempt)
         if task.kind == KILLS:
@@ -95,6 +110,7 @@ class Shop:
         finally:
             self.running -= 1
         if self._fails(task):
+            call.failed = time.time()
             self.journal.write("failed", task.name)
             raise ConnectionError("the customer's server is down")
         self.journal.write("finished", task.name)

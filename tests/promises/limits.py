@@ -29,4 +29,20 @@ HAS_NO_ORDER = Limit(
     ("memory", "rabbitmq *", "artemis"),
     "On AMQP and in memory, later messages overtake a retry, so `ordered=True` is refused.",
 )
-LIMITS = (ENDS_WITH_ITS_PROCESS, COUNTS_NO_CRASHES, MISSES_CRASHES, COUNTS_DEPLOYS, HAS_NO_ORDER)
+CANNOT_DELAY = Limit(
+    ("rabbitmq 4.2 *", "rabbitmq * classic"),
+    "On RabbitMQ, only 4.3's quorum queues can delay. Elsewhere `delay=` is refused, and 1,000 waiting retries hold up "
+    "their job.",
+)
+FORGETS_ORDERED_RETRIES = Limit(
+    ("pubsub",), "On Pub/Sub, a deploy forgets the delay and the attempts of an ordered job's retry."
+)
+LIMITS = (
+    ENDS_WITH_ITS_PROCESS,
+    COUNTS_NO_CRASHES,
+    MISSES_CRASHES,
+    COUNTS_DEPLOYS,
+    HAS_NO_ORDER,
+    CANNOT_DELAY,
+    FORGETS_ORDERED_RETRIES,
+)

@@ -14,6 +14,9 @@ from tests.support.rabbitmq_fixtures import count_ready, manage
 from tests.support.sql_databases import sessions, url_of
 from tests.support.waiting import until
 
+MORE_THAN_A_WORKER_HOLDS = 1200
+"""It holds 1,000 retries on a broker, and each further one takes the place of a prefetched message."""
+
 
 class Server:
     """A server on which the application has created nothing yet."""
@@ -23,6 +26,8 @@ class Server:
     """After this many crashes, the messages that were in flight are handled one at a time."""
     max_crashes = MAX_ATTEMPTS + 1
     """After this many, the message that causes them is a dead letter."""
+    many_retries = 300
+    """Enough waiting retries for a plain run. Where a worker could hold them by mistake, they exceed its room."""
 
     @asynccontextmanager
     async def serving(self):
@@ -99,6 +104,8 @@ class RabbitMq(Server):
     def __init__(self, rabbit):
         self._rabbit = rabbit
         self.url = rabbit.url
+        if rabbit.node.version == "4.3" and rabbit.kind == "quorum":
+            self.many_retries = MORE_THAN_A_WORKER_HOLDS
 
     async def prepare(self, job):
         self._rabbit.deletes(f"{job.name}.dead", job.name)
@@ -114,6 +121,7 @@ class RabbitMq(Server):
 class Artemis(Server):
     max_crashes = 100
     """It counts about every second crash, at random, so this only ends a loop."""
+    many_retries = MORE_THAN_A_WORKER_HOLDS
 
     def __init__(self, url, counts_url):
         self.url = url
@@ -129,6 +137,7 @@ class PubSub(Server):
     LONGEST_LEASE = 600
     shared_crashes = 12
     max_crashes = MAX_ATTEMPTS + 20
+    many_retries = MORE_THAN_A_WORKER_HOLDS
 
     def __init__(self, monkeypatch):
         self._embedded = EmbeddedPubSub()

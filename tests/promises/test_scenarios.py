@@ -1,7 +1,7 @@
 """In ordinary trouble, one `App` loses, dead-letters and holds up no healthy job, on any transport.
 
-The evidence is the handlers' journal and the server's counts. No scenario waits for a lease or a backoff: the server
-is made to expire the leases, and the delays that the default `Backoff` has chosen are scaled.
+The evidence is the handlers' journal and the server's counts. No scenario waits for a lease or a long backoff: the
+server is made to expire the leases, and the delays that the default `Backoff` has chosen are scaled or replaced.
 """
 
 import math
@@ -9,7 +9,9 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from contextlib import asynccontextmanager
+from itertools import pairwise
 
 import pytest
 import trio
@@ -44,8 +46,12 @@ QUICK = 0.01
 """The same from when they are handled one at a time."""
 SOON = 0.01
 """Scales the first backoff to at most 50 ms."""
-NOT_IN_THIS_TEST = 100
-"""Scales it to more than `PATIENCE`, and to less than the ten minutes for which a message can be held."""
+TO_HOURS = 3600
+"""Scales it to hours."""
+DELAYS = {"near": 0.5, "far": 3 * 3600}
+"""By the group of a task, the seconds for which it waits. The near ones come due among the deploys."""
+ROUNDING = 0.01
+"""The seconds by which a server's clock may shorten a delay."""
 
 
 def on_every_transport(*, long=None):
@@ -196,20 +202,102 @@ async def test_one_job_that_kills_its_process_among_a_hundred(transport, server,
         assert letter.failure.error_type == "HandlerCrashed"
 
 
+@pytest.mark.parametrize("count", [pytest.param(None, id="fewer"), pytest.param(5000, marks=pytest.mark.long)])
 @on_every_transport()
-async def test_three_hundred_failing_jobs_ahead_of_healthy_ones(server, shop, monkeypatch, caplog):
+async def test_five_thousand_failing_jobs_ahead_of_healthy_ones(transport, server, shop, monkeypatch, caplog, *, count):
     """No retry becomes due, so a healthy job that waits for the failing ones never starts."""
-    scale_backoff(monkeypatch, NOT_IN_THIS_TEST)
+    scale_backoff(monkeypatch, TO_HOURS)
     caplog.set_level("CRITICAL")  # formatting the tracebacks would cost more than the rest of the test
-    failing = tasks("failing", 300, FAILS)
-    mails = tasks("mail", 20)
-    images = tasks("image", 5)
+    failing = tasks("failing", count or server.many_retries, FAILS)
+    mails = tasks("mail", 5)
+    images = tasks("image", 20)
     postings = tasks("posting", 5)
-    await create_and_publish(shop, mails=failing + mails, images=images, postings=postings)
+    await create_and_publish(shop, mails=mails, images=failing + images, postings=postings)
 
+    if count and limits.CANNOT_DELAY.applies_to(transport):  # health gives the reason, and the other jobs go on
+        async with shop.app.open() as runtime:
+            await until(lambda: "others wait in the queue" in str(runtime.health()), explain=runtime.health)
+            await until(lambda: not unfinished(shop, mails + postings))
+        assert unfinished(shop, images) == set(names(images))
+        await check_stored(server, shop, waiting=len(failing + images), dead=0)
+        return
     await work_off(server, shop, mails + images + postings)
     assert sorted(shop.journal.subjects("failed")) == sorted(names(failing))
     await check_stored(server, shop, waiting=len(failing), dead=0)
+
+
+async def publish_delayed(shop, some_tasks):
+    """Publish each task with the delay of its group, and return the earliest time for each, by its name."""
+    due = {}
+    for task in some_tasks:
+        delay = DELAYS[group_of(task)]
+        due[task.name] = time.time() + delay
+        await shop.app.publish(shop.images, task, delay=delay)
+    return due
+
+
+def failed_attempts(shop, task):
+    return [call.attempt for call in shop.calls[task.name] if call.failed]
+
+
+def early_retries(shop, task):
+    """Return the calls that followed a failure too soon. One that a deploy has interrupted is repeated at once."""
+    wait = DELAYS[group_of(task)] - ROUNDING
+    pairs = pairwise(shop.calls[task.name])
+    return [later for earlier, later in pairs if earlier.failed and later.started < earlier.failed + wait]
+
+
+@on_every_transport()
+async def test_ten_deploys_while_retries_and_delayed_jobs_wait(transport, server, shop, monkeypatch, caplog):
+    """The far tasks wait through every deploy, however slow the machine is. The near ones also come to their end."""
+
+    def delay_of_its_group(_backoff, delivery, _error=None):
+        return RetryAfter(DELAYS[group_of(shop.mails.decode(delivery.body))])
+
+    monkeypatch.setattr(Backoff, "__call__", delay_of_its_group)
+    caplog.set_level("CRITICAL")
+    near = tasks("near", 4, FAILS)
+    far = tasks("far", 4, FAILS)
+    posting = Task("far-posting", FAILS)
+    delayed = [Task("near-delayed", HEALTHY), Task("far-delayed", HEALTHY)]
+    await create_and_publish(shop, mails=near[:2] + far[:2], images=near[2:] + far[2:], postings=[posting])
+    async with shop.app.open():
+        await until(lambda: all(failed_attempts(shop, task) for task in [*near, *far, posting]))
+        if limits.CANNOT_DELAY.applies_to(transport):
+            with pytest.raises(ValueError, match="nothing was published"):
+                await publish_delayed(shop, delayed)
+            delayed = []
+        due = await publish_delayed(shop, delayed)
+
+    for deploy in range(DEPLOYS):
+        await server.expire_leases(shop.jobs)  # on Pub/Sub, this also skips the pause before a redelivery
+        healthy = tasks(f"deploy{deploy}", len(shop.jobs))
+        async with shop.app.open() as runtime:
+            for job, task in zip(shop.jobs, healthy, strict=True):
+                await shop.app.publish(job, task, key=group_of(task))
+            await until(lambda healthy=healthy: not unfinished(shop, healthy), explain=runtime.health)
+
+    await server.expire_leases(shop.jobs)
+    async with shop.app.open():
+        await until(
+            lambda: not unfinished(shop, delayed[:1]) and stored(server, shop)["dead"] >= len(near),
+            explain=lambda: (stored(server, shop), shop.calls),
+        )
+    await check_stored(server, shop, waiting=len([*far, posting, *delayed[1:]]), dead=len(near))
+    finished = shop.journal.subjects("finished")
+    assert len(finished) == len(set(finished))
+    for task in near:
+        assert failed_attempts(shop, task) == list(range(1, MAX_ATTEMPTS + 1))
+    if limits.FORGETS_ORDERED_RETRIES.applies_to(transport):
+        assert set(failed_attempts(shop, posting)) == {1}
+    else:
+        far.append(posting)
+    for task in near + far:
+        assert early_retries(shop, task) == []
+    for task in delayed:
+        for call in shop.calls[task.name]:
+            assert call.started >= due[task.name] - ROUNDING
+            assert call.attempt == 1
 
 
 @on_every_transport()
