@@ -7,7 +7,19 @@ from tests.chaos import limits, soak
 from tests.chaos.checker import check
 from tests.chaos.configurations import BREAKER_MAX_WAIT, JOBS, MAX_ATTEMPTS, of_server
 from tests.chaos.history import FAILED, Call, Episode, Exit, History, Leftovers, Publish, Sample
-from tests.chaos.messages import BAD, DELAY, OUTLASTS, PLAIN, POISON, RETRY, THROTTLED, TWIN
+from tests.chaos.messages import (
+    BAD,
+    DELAY,
+    DELAYED,
+    LONG_DELAY,
+    OUTLASTS,
+    PLAIN,
+    POISON,
+    POSTPONED,
+    RETRY,
+    THROTTLED,
+    TWIN,
+)
 
 CONFIGURATIONS = of_server("pubsub") | of_server("rabbitmq") | of_server("postgres")
 CONFIGURATIONS |= {each.name: each for each in JOBS}
@@ -794,3 +806,28 @@ def test_a_job_that_gets_nothing_of_a_shared_limit_is_found(start, missed):
     story.publish(starved, 20)
     story.call(starved, start)
     assert story.missed() == missed
+
+
+@pytest.mark.parametrize("kind", [POSTPONED, DELAYED])
+@pytest.mark.parametrize(
+    ("waited", "extra_attempts", "missed"),
+    [(LONG_DELAY + 1, 0, []), (LONG_DELAY - 1, 0, ["no early retry"]), (LONG_DELAY + 1, 1, ["attempts"])],
+)
+def test_a_long_delay_keeps_its_due_time_and_its_attempt_in_any_copy(kind, waited, extra_attempts, missed):
+    story = Story("app", interrupts=("a", "b"), long_delays=True)
+    story.history.configurations["app"] = of_server("pubsub")["app"]
+    story.health(0, HEALED + 70, degraded=True)  # excuses the wait, because the story has no other traffic
+    story.publish(POSTPONED, kind=POSTPONED)
+    story.call(POSTPONED, 1.1, "RetryAfter", delay=LONG_DELAY, copy="original")
+    story.publish(DELAYED, kind=DELAYED)
+    for each, attempt in ((POSTPONED, 2), (DELAYED, 1)):
+        if each == kind:
+            story.call(each, 1 + waited, attempt=attempt + extra_attempts, copy="returned")
+        else:
+            story.call(each, 2 + LONG_DELAY, attempt=attempt, copy="returned")
+    assert story.missed() == missed
+
+
+def test_a_run_without_long_delays_shows_nothing_about_them():
+    story = Story("app-classic", long_delays=True)
+    assert story.missed() == ["no early retry"]
