@@ -1,4 +1,4 @@
-"""The claims of docs/jobs-and-apps.md and docs/concepts.md about `App`. `test_guide` runs their programs."""
+"""The claims of docs/jobs-and-apps.md and docs/subscriptions.md about `App`. `test_guide` runs their programs."""
 
 import ast
 import inspect
@@ -11,7 +11,6 @@ import sys
 import textwrap
 from contextlib import closing
 from datetime import time
-from importlib import import_module
 from zoneinfo import ZoneInfo
 
 import pydantic
@@ -62,15 +61,11 @@ def test_the_first_program_is_formatted_and_passes_strict_type_checks(checker, t
 
 @pytest.mark.sqlite
 @pytest.mark.servers
-def test_the_commands_test_create_and_run_the_first_program(tmp_path, monkeypatch):
-    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
+def test_the_commands_create_and_run_the_first_program(tmp_path):
     (tmp_path / "service.py").write_text(FIRST)
-    programs = {"pytest": ["-m", "pytest", "-ptrio"], "trio-settlement": ["-m", "actors.cli"]}
     lines = map(shlex.split, PAGE.blocks("sh")[0].splitlines())
-    test, create, run = ([*programs[program], *arguments] for program, *arguments in lines)
+    create, run = (["-m", "actors.cli", *arguments] for _program, *arguments in lines)
 
-    assert "1 passed" in succeed(tmp_path, *test)
     succeed(tmp_path, *create)
     with closing(sqlite3.connect(tmp_path / "jobs.db")) as connection, running(tmp_path, *run) as service:
         block_until(lambda: connection.execute("SELECT body FROM build_report").fetchall() == [(b'"sales"',)], service)
@@ -79,10 +74,10 @@ def test_the_commands_test_create_and_run_the_first_program(tmp_path, monkeypatc
 
 
 @pytest.mark.sqlite
-async def test_concepts_shows_the_subscription_that_an_app_builds(tmp_path, monkeypatch):
+async def test_the_plain_subscription_has_the_table_and_policy_of_an_app(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     names = {"__name__": __name__}
-    exec(Page("concepts").blocks("python")[0].replace("trio.run(main)", ""), names)  # noqa: S102 -- our own page
+    exec(Page("subscriptions").blocks("python")[0].replace("trio.run(main)", ""), names)  # noqa: S102 -- our own page
     shown, app = names["readings"], App(names["broker"])
     app.handle(Job("readings", int))(names["store"])
 
@@ -153,25 +148,3 @@ async def test_a_partial_update_has_only_the_fields_that_were_set(aliases):
     received = await as_handled(CustomerUpdate(**changes))
 
     assert received.model_dump(exclude_unset=True) == changes
-
-
-@pytest.mark.parametrize(
-    ("module", "name"),
-    [
-        ("sql", "SqlBroker"),
-        pytest.param("amqp", "AmqpBroker", marks=pytest.mark.amqp),
-        pytest.param("pubsub", "PubSubBroker", marks=pytest.mark.pubsub),
-        ("memory", "MemoryBroker"),
-    ],
-)
-def test_the_table_lists_the_options_of_each_transport(module, name):
-    if module == "amqp":
-        pytest.importorskip("proton", reason="python-qpid-proton is not installed")
-    options = getattr(import_module(f"links.{module}"), name).job_options
-    (line,) = (each for each in PAGE.text.splitlines() if re.match(rf"\| \[?`{name}`", each))
-    timed, ordered = line[2:-2].split(" | ")[-2:]
-
-    assert {each in options for each in ("delay", "due")} == {timed != "no"}
-    assert ("priority" in options) == (timed == "yes" or "priorities" in timed)
-    assert {each in options for each in ("unique_key", "fair")} == {timed == "yes"}
-    assert ("ordered" in options) == (ordered == "yes")
