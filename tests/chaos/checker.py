@@ -670,6 +670,9 @@ def long_delays_are_kept(case):
             waits_from = publish.start
             if kind == POSTPONED and calls:
                 waits_from = calls.pop(0).end
+            if waits_from + LONG_DELAY < case.episode.calm_from:
+                reason = "The faults outlasted a long delay, so too little was shown."
+                yield Miss("no early retry", reason, publish.message)
             attempt = 1 if kind == DELAYED else 2
             for call in calls:
                 if call.start < waits_from + LONG_DELAY - CLOCK_ERROR:

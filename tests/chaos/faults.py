@@ -172,6 +172,7 @@ def long_delays(lab):
     if not lab.backend.lacks("restart"):
         lab.backend.stop()
         lab.backend.start()
+    lab.episode.calm_from = time.monotonic()
     lab.wait(due - time.monotonic())
     lab.episode.healed = time.monotonic()
     lab.wait(BROKER_RECOVERY, all_handled)

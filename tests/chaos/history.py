@@ -126,6 +126,8 @@ class Episode:
     """Whether no surviving process can see the fault."""
     long_delays: bool = False
     """Whether each configuration has messages of its `long_delays` waiting."""
+    calm_from: float = 0.0
+    """When the deploys, the kill and the restart that those messages must wait through were over."""
     refuses_calls: bool = False
     """Whether the handlers' API answers 429 for a while, so that they slow their limit down."""
     limits_down: bool = False

@@ -831,3 +831,11 @@ def test_a_long_delay_keeps_its_due_time_and_its_attempt_in_any_copy(kind, waite
 def test_a_run_without_long_delays_shows_nothing_about_them():
     story = Story("app-classic", long_delays=True)
     assert story.missed() == ["no early retry"]
+
+
+def test_a_long_delay_must_outlast_the_faults():
+    story = Story("app-classic", long_delays=True, calm_from=LONG_DELAY + 5)
+    story.publish("m", kind=POSTPONED)
+    story.call("m", 1.1, "RetryAfter", delay=LONG_DELAY)
+    story.call("m", LONG_DELAY + 2, attempt=2)
+    assert story.missed() == ["no early retry"]
