@@ -14,8 +14,8 @@ from tests.support.rabbitmq_fixtures import count_ready, manage
 from tests.support.sql_databases import sessions, url_of
 from tests.support.waiting import until
 
-MORE_THAN_A_WORKER_HOLDS = 1200
-"""It holds 1,000 retries on a broker, and each further one takes the place of a prefetched message."""
+MORE_THAN_A_WORKER_HOLDS = 1100
+"""On AMQP it holds 1,000 retries, and each further one takes the place of a prefetched message."""
 
 
 class Server:
@@ -137,7 +137,8 @@ class PubSub(Server):
     LONGEST_LEASE = 600
     shared_crashes = 12
     max_crashes = MAX_ATTEMPTS + 20
-    many_retries = MORE_THAN_A_WORKER_HOLDS
+    many_retries = 2100
+    """A worker has room for 1,000 retries beside a prefetch of up to 1,000."""
 
     def __init__(self, monkeypatch):
         self._embedded = EmbeddedPubSub()
