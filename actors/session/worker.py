@@ -323,7 +323,7 @@ class Worker:
                 self._pre_settlement.start(Settlement(received, plan), conclude)
                 if waits:
                     self._capacity.free_keys([received])
-                elif self._serial:
+                elif self._serial and not self._may_be_overtaken(plan):
                     unblocked.append(self._capacity.unblocked(received))
                 continue
             if plan.after:
@@ -334,6 +334,10 @@ class Worker:
             ready.append(Settlement(received, plan))
         unblocked += self._submit(ready)
         await self._until_unblocked(unblocked)
+
+    def _may_be_overtaken(self, plan: Plan[Any]) -> bool:
+        """Return whether the next call need not wait for a plan's publish, because a job's delayed copy goes behind."""
+        return plan.line is FinalStatus.DELAYED and isinstance(self._subscription, OfJob)
 
     async def _announce(self, handled: Handled) -> bool:
         """Call `on_dead_letter` if this is a dead letter. Return False if it is cancelled, ending the delivery."""

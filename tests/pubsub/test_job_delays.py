@@ -113,6 +113,16 @@ async def test_a_drain_hands_over_the_attempt_that_it_interrupts(embedded, addre
     assert shop.calls == [(7, 1), (7, 2), (7, 2)]
 
 
+async def test_the_only_handler_does_not_wait_for_the_copy_of_a_retry(embedded, address, monkeypatch):
+    monkeypatch.setattr("actors.supervision.publishing.SLOW", DAY)
+    shop = Shop(embedded, address, close_timeout=1.5)
+    shop.handle(fail, on_error=RetryAfter(HOUR))
+    await shop.publish([7, 8])
+    embedded.faults.mute = {"Publish"}
+    await run_until(shop, lambda: len(shop.calls) == 2)
+    assert sorted(shop.calls) == [(7, 1), (8, 1)]
+
+
 async def test_a_drain_nacks_a_retry_whose_copy_is_not_confirmed(embedded, address, caplog):
     shop = Shop(embedded, address, close_timeout=1.5)
     shop.handle(fail, on_error=RetryAfter(50))
