@@ -98,7 +98,7 @@ class WaitTopic(CopyPublisher):
 
     @property
     def may_take_retries(self) -> bool:
-        """Whether `send` is worth trying, because it has no known problem or would look again."""
+        """Whether `send` is worth trying, because it has no known problem or would check again."""
         return self.retry_problem is None or trio.current_time() >= self._trusted_until
 
     async def send(self, message: OutgoingMessage) -> str:

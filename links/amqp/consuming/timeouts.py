@@ -63,7 +63,7 @@ class RepeatedLosses:
         self._lost_at = now
 
     async def run(self, degraded: Callable[[str, str | None], None]) -> NoReturn:
-        """Tell `degraded` when the losses begin to repeat, and when they have ceased. Cancellation: no effect."""
+        """Call `degraded` when the losses begin to repeat, and when they have ceased. Cancellation: no effect."""
         while True:
             await self._repeated.wait()
             degraded(
