@@ -41,6 +41,7 @@ RATIOS: Final = {
     "app-jobs-(mariadb|mysql)": 0.5,
     "app-jobs-sqlite": 0.8,
     "app-jobs-pickup": 0.5,
+    "app-pickup": 1,
     "app-(asyncio|threads)": 1.5,
     "app-trio-log-jobs(-logging)?": 0.85,
     "app-defaults": 2,

@@ -25,7 +25,7 @@ from links.sql.dialect import Dialect
 from links.sql.django_database import DjangoDatabase
 from links.sql.model.lock_waits import LockWaits
 from links.sql.model.operation import Lane, Operation
-from links.sql.model.session import Disconnected, Session, SessionError, is_contention, is_transient
+from links.sql.model.session import Disconnected, Result, Session, SessionError, is_contention, is_transient
 from links.sql.model.timing import TIMING, backoff, jitter
 from links.sql.schemas.prepared import retrying
 from links.sql.table import Table
@@ -334,6 +334,12 @@ class Database:
         """Announce new rows, to this process and to others."""
         self.wake(table, group)
         self.connections.notifier.notify(self._canonical(table), group)
+
+    async def insert_and_notify(
+        self, session: Session, insert: Callable[[], Awaitable[Result]], table: str, group: str | None
+    ) -> tuple[Result, bool]:
+        """Run an insert, and tell other processes in its round trip if possible; see `Notifier.insert_and_notify`."""
+        return await self.connections.notifier.insert_and_notify(session, insert, self._canonical(table), group)
 
 
 async def _ping(session: Session) -> None:

@@ -452,7 +452,8 @@ class SqlPublisher(SchedulingPublisher):
         if self._has_members(messages):
             await self.list_for_sets()
         writer = self.database.writer(self.table)
-        return await self._run(Insert(writer, self.group, messages, returning=returning))
+        notifying = self.database.insert_and_notify
+        return await self._run(Insert(writer, self.group, messages, returning=returning, notifying=notifying))
 
     async def _insert_keyed(self, new: NewMessage, unique_key: str, action: KeyAction, *, ahead: bool = False) -> bool:
         check_unique_key(unique_key)
@@ -481,10 +482,11 @@ class SqlPublisher(SchedulingPublisher):
         return insert
 
     def _on_inserted(self, submission: Submission[Insert]) -> None:
-        """Announce a new row. If the insert's result is unknown, wake only this broker's consumers."""
-        if submission.error is None and submission.operation.inserted:
+        """Announce a new row. If other processes know of it, or the result is unknown, wake only our own consumers."""
+        insert = submission.operation
+        if submission.error is None and insert.inserted and not insert.notified:
             self.database.published(self.table.name, self.group)
-        elif submission.uncertain:
+        elif insert.notified or submission.uncertain:
             self.database.wake(self.table.name, self.group)
 
 

@@ -130,8 +130,8 @@ class Executor:
         """The earliest time at which to replace another connection because its server is read-only."""
         self._pauses = 1
         """The number of reasons why no batch may start now. Each ends with `_unpause`, the first when `run` begins."""
-        self._idle_clock = trio.lowlevel.ParkingLot()
-        """Where `_keep_time` waits while there are no operations."""
+        self._idle_clock: trio.CancelScope | None = None
+        """The scope in which `_keep_time` waits while there are no operations. The next one gives it a deadline."""
         self._connecting = False
         self._database_locked = False
         """Whether the latest batch found the whole database locked."""
@@ -286,8 +286,10 @@ class Executor:
             if self.error is not None or (self._closing and not self._pauses):
                 self._stop(ConnectionBroken(f"{self._name} was closed"))
             return
-        if self._idle_clock:
-            self._idle_clock.unpark()
+        if self._idle_clock is not None:
+            # If the task were woken to start its own timer, it could run before the operation's statement is sent.
+            self._idle_clock.deadline = trio.current_time() + TIMING.age_step
+            self._idle_clock = None
 
         while not self._pauses and self._scheduler.wants_connection:
             if not self._pool.idle:
@@ -484,8 +486,10 @@ class Executor:
         """While there are operations, regularly age them, review their waits for locks, and start what is overdue."""
         while True:
             if self._scheduler.idle:
-                await self._idle_clock.park()
-            await trio.sleep(TIMING.age_step)
+                with trio.CancelScope() as self._idle_clock:
+                    await trio.sleep_forever()
+            else:
+                await trio.sleep(TIMING.age_step)
             self._scheduler.grow_older()
             self._review_lock_waits(self._scheduler.blocked)
             self._continue()

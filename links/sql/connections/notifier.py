@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Protocol, TypeAlias
+
+from links.sql.model.session import Result, Session
 
 Wake: TypeAlias = Callable[[str, str | None], None]
 """Makes this process's consumers of a table poll: those of one group, or with None all of them."""
@@ -46,6 +48,16 @@ class Notifier:
 
     def notify(self, table: str, group: str | None) -> None:
         """Announce rows that have been committed."""
+
+    async def insert_and_notify(
+        self, session: Session, insert: Callable[[], Awaitable[Result]], table: str, group: str | None
+    ) -> tuple[Result, bool]:
+        """Call `insert`, which runs one statement on `session`, and announce its row in that round trip if possible.
+
+        Returns the statement's result, and whether the row was announced. If not, the caller must use `notify` after
+        the commit. This may run in a thread, if the session is blocking. Cancellation: as for `insert`.
+        """
+        return await insert(), False
 
     def flush(self) -> None:
         """Delay no more announcements, because the broker is closing."""

@@ -95,6 +95,9 @@ class PollSchedule:
         """When a claim last found a row, by `time.monotonic`."""
         self._last_further_look = -math.inf
         self._waiting: trio.CancelScope | None = None
+        """While `until_due` waits, the scope whose deadline is the time of the next poll."""
+        self._lot = trio.lowlevel.ParkingLot()
+        """Where `until_due` waits. Its task resumes sooner from here than after a cancellation."""
         self.shared: dict[float, float] | None = None
         """By interval, the next poll of the broker's leased queues. Polls that coincide share a round trip."""
         self.merged_poll = MergedPoll()
@@ -174,7 +177,7 @@ class PollSchedule:
     def interrupt(self) -> None:
         """End a current `until_due`, without recording a reason to poll."""
         if self._waiting is not None:
-            self._waiting.cancel()
+            self._lot.unpark()
 
     def settled(self, action: SettlementAction, row_id: Hashable, table: str, wake: Wake) -> None:
         """Schedule the poll, of this queue or another, that an action calls for."""
@@ -243,6 +246,6 @@ class PollSchedule:
         try:
             with trio.move_on_at(min(polls[interval], self._next_time)) as self._waiting:
                 self._look_ahead()
-                await trio.sleep_forever()
+                await self._lot.park()
         finally:
             self._waiting = None

@@ -11,7 +11,7 @@ import logging
 import math
 import time
 import uuid
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, NoReturn
 
@@ -26,7 +26,7 @@ from links.sql.connections.notifier import Consumers, Notifier
 from links.sql.connections.runner import connect
 from links.sql.connections.submissions import Call, Submission
 from links.sql.connections.watch import Watch
-from links.sql.model.session import Disconnected, SessionError
+from links.sql.model.session import Disconnected, Result, Session, SessionError
 from links.sql.model.timing import TIMING, backoff, jitter
 from links.sql.postgres.catalog import CONNECTION_LIMITS
 from links.sql.postgres.ddl import DDL, MAX_NAME
@@ -119,6 +119,11 @@ class Listener(Notifier):
 
     def notify(self, table: str, group: str | None) -> None:
         self._announcer.announce(table, group)
+
+    async def insert_and_notify(
+        self, session: Session, insert: Callable[[], Awaitable[Result]], table: str, group: str | None
+    ) -> tuple[Result, bool]:
+        return await self._announcer.insert_and_announce(session, insert, table, group)
 
     def flush(self) -> None:
         self._announcer.flush()

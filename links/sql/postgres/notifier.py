@@ -2,12 +2,16 @@
 
 A notification has a transaction of its own, after the rows have committed. In theirs, its failure would fail the
 publish, and its lock would make the server commit one publish at a time.
+
+After a quiet time, a single insert's notification is sent right behind it, so that consumers need not wait until the
+publisher has read the insert's result. The publisher waits for both, but only briefly if the notification meets a lock.
+If that insert fails, consumers poll once in vain.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import trio
@@ -15,7 +19,7 @@ import trio
 from links.errors import ConnectionBroken
 from links.sql.connections.executor import Executor
 from links.sql.connections.submissions import Call, Submission
-from links.sql.model.session import Query
+from links.sql.model.session import Query, Result, Session
 from links.sql.model.timing import TIMING, pace
 from links.sql.postgres.ddl import DDL
 from links.sql.postgres.session import PostgresSession
@@ -68,12 +72,35 @@ class Announcer:
         self._hindered = False
         """Whether other work was waiting for the executor when the latest notifications had been sent."""
         self._not_before = -math.inf
+        self._follows_from = -math.inf
+        """The earliest time at which a notification may follow an insert again, after one that did has failed."""
 
     def announce(self, table: str, group: str | None) -> None:
         """Announce rows that have been committed."""
         self._unsent[table, group] = None
         if not self._planned:
             self._plan()
+
+    async def insert_and_announce(
+        self, session: Session, insert: Callable[[], Awaitable[Result]], table: str, group: str | None
+    ) -> tuple[Result, bool]:
+        """Run an insert, with its notification if that can be sent at once; see `Notifier.insert_and_notify`."""
+        is_quiet = not (self._unsent or self._submitted)
+        is_due = trio.current_time() >= max(self._not_before, self._follows_from)
+        # A shared transaction passes a stand-in for the session.
+        if not (is_quiet and is_due and isinstance(session, PostgresSession) and session.allows_sequel):
+            return await insert(), False
+
+        with session.followed_by(notification(table, group)) as sequel:
+            try:
+                result = await insert()
+            finally:
+                if sequel.succeeded:
+                    self._not_before = max(self._not_before, trio.current_time() + TIMING.notification)
+                    self._report(None)
+        if not sequel.succeeded:  # The caller announces the row as usual, which reports a failure that lasts.
+            self._follows_from = trio.current_time() + TIMING.reconnect_interval
+        return result, sequel.succeeded
 
     def flush(self) -> None:
         """Send the collected notifications, and all later ones, without a pause."""

@@ -48,6 +48,17 @@ Step: TypeAlias = tuple[str, Parameters | None, bool]
 """A statement, its parameters, and whether to read its rows in binary format. With None, the SQL is sent verbatim."""
 
 
+class Sequel:
+    """A statement that follows others in their round trip, but in a transaction of its own.
+
+    It is sent verbatim. It runs whether or not the others have committed, and its failure is not theirs.
+    """
+
+    def __init__(self, sql: str) -> None:
+        self.sql = sql
+        self.succeeded = False
+
+
 class _Known:
     """A statement whose psycopg placeholders have been converted to `$1`, `$2` and so on, with a count of its uses."""
 
@@ -116,13 +127,14 @@ class Pipeline:
         self._known.clear()
         self._unwanted = []
 
-    async def run(self, steps: Sequence[Step], *, describe: bool = False) -> list[Result]:
+    async def run(self, steps: Sequence[Step], *, describe: bool = False, sequel: Sequel | None = None) -> list[Result]:
         """Run statements until one fails. Unless a transaction is open or they begin one, they commit together.
 
         With `describe`, the results have the names of their columns. Raises the driver's errors. If a value cannot be
-        bound, nothing is sent.
+        bound, nothing is sent. A `sequel` must not be given if a transaction is open, or the statements begin one.
 
-        Cancellation: the statements may or may not have taken effect. If there are several, the connection is closed.
+        Cancellation: the statements may or may not have taken effect. If there are several, counting the sequel, the
+        connection is closed.
         """
         self.completed = -1
         async with self._connection.lock:
@@ -131,8 +143,11 @@ class Pipeline:
             commands = self._commands(steps)
             commands[:0] = self._deallocations(evicted)
             self.completed = 0
-            exchange = self._pipelined if len(steps) > 1 else self._one_by_one
-            results = await self._connection.wait(exchange(commands))
+            if len(steps) > 1 or sequel is not None:
+                exchange = self._pipelined(commands, sequel)
+            else:
+                exchange = self._one_by_one(commands)
+            results = await self._connection.wait(exchange)
         return [self._read(result, describe=describe) for result in results]
 
     def _commands(self, steps: Sequence[Step]) -> list[_Command]:
@@ -204,20 +219,40 @@ class Pipeline:
             results += self._check([command], replies)
         return results
 
-    def _pipelined(self, commands: Sequence[_Command]) -> Generator[Wait, Ready, list[Any]]:
+    def _pipelined(self, commands: Sequence[_Command], sequel: Sequel | None) -> Generator[Wait, Ready, list[Any]]:
         """Send all commands in one round trip, in libpq's pipeline mode, and return the statements' results."""
         pgconn = self._connection.pgconn
         try:
             pgconn.enter_pipeline_mode()
-            for command in commands:
-                command.send(*command.arguments)
-            pgconn.pipeline_sync()
-            replies = yield from self._replies(pipelined=True)
-            pgconn.exit_pipeline_mode()
+            self._send_transaction(commands)
+            if sequel is None:
+                replies = yield from self._replies(pipelined=True)
+                pgconn.exit_pipeline_mode()
+            else:
+                replies = yield from self._replies_before(sequel)
         except Exception:
             self._connection.finish()  # later statements would get the results of these
             raise
         return self._check(commands, replies)
+
+    def _send_transaction(self, commands: Sequence[_Command]) -> None:
+        """Send commands in pipeline mode, and then the synchronization point at which they commit."""
+        for command in commands:
+            command.send(*command.arguments)
+        self._connection.pgconn.pipeline_sync()
+
+    def _replies_before(self, sequel: Sequel) -> Generator[Wait, Ready, list[Any]]:
+        """Send a sequel, leave pipeline mode after it, and return the replies to the commands that were sent before."""
+        self._send_transaction([_Command(self._connection.pgconn.send_query_params, (sequel.sql.encode(), None))])
+        replies = yield from self._replies(pipelined=True)
+        try:
+            own = yield from self._replies(pipelined=True)
+            self._connection.pgconn.exit_pipeline_mode()
+        except psycopg.Error:  # The earlier replies are still true.
+            self._connection.finish()
+        else:
+            sequel.succeeded = all(reply.status != _FATAL_ERROR for reply in own)
+        return replies
 
     def _replies(self, *, pipelined: bool) -> Generator[Wait, Ready, list[Any]]:
         """Send what is buffered, and read all results."""

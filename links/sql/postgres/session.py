@@ -55,7 +55,7 @@ from links.sql.model.timing import TIMING
 from links.sql.postgres.ddl import DDL
 from links.sql.postgres.dial import in_own_thread
 from links.sql.postgres.errors import classify, connect_error
-from links.sql.postgres.pipeline import Pipeline, Step
+from links.sql.postgres.pipeline import Pipeline, Sequel, Step
 from links.sql.postgres.prepared_poll import PreparedPoll
 from links.sql.postgres.psycopg_internals import Adapters, Ready, Wait, error_of
 from links.sql.postgres.trio_connection import TrioConnection, dispatch_notifications, flush
@@ -222,6 +222,8 @@ class PostgresSession(Session):
     _poll: PreparedPoll
     _usual_limits: Limits | None = None
     """The `limits` that the session's own settings apply, which saves most transactions a statement."""
+    _sequel: Sequel | None = None
+    """The statement that is to follow those of the next `execute` or `pipeline`."""
     listens = False
     """Whether this is the LISTEN connection, which has its own server session even behind a pooler in session mode."""
 
@@ -385,6 +387,20 @@ class PostgresSession(Session):
         """Run prepared statements in one round trip and one transaction. Cancellation: see `Pipeline.run`."""
         return await self._send([(sql, parameters, binary) for sql, parameters in statements]) if statements else []
 
+    @property
+    def allows_sequel(self) -> bool:
+        """Whether `followed_by` may be used. A pooler could give the server's session away after the first commit."""
+        return not (self.pooled or self.in_transaction)
+
+    @contextlib.contextmanager
+    def followed_by(self, query: Query) -> Generator[Sequel, None, None]:
+        """Let a query follow the block's first `execute` or `pipeline`, which must commit by itself."""
+        self._sequel = Sequel(self._inline(*query))
+        try:
+            yield self._sequel
+        finally:
+            self._sequel = None
+
     async def send_together(self, requests: Sequence[Request]) -> list[Result]:
         steps: list[Step] = []
         self.completed = -1  # a value that cannot be bound must not be blamed on the first statement
@@ -418,8 +434,10 @@ class PostgresSession(Session):
 
     async def _send(self, steps: Sequence[Step], *, describe: bool = False) -> list[Result]:
         limiting = [(sql, values, False) for sql, values in self._limiting()]
+        sequel = self._sequel
+        self._sequel = None
         try:
-            return (await self._pipeline.run([*limiting, *steps], describe=describe))[len(limiting) :]
+            return (await self._pipeline.run([*limiting, *steps], describe=describe, sequel=sequel))[len(limiting) :]
         except _ERRORS as error:
             self.completed = self._pipeline.completed - len(limiting)
             unreadable = self.completed == len(steps) and getattr(error, "pgresult", None) is None

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Container, Hashable, Iterator, 
 from contextlib import nullcontext
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
 from links.errors import PublishNotAccepted
@@ -17,7 +17,7 @@ from links.sql.model.bad_rows import isolate
 from links.sql.model.codec import dump_headers, load_row
 from links.sql.model.operation import Lane, Merged, Operation
 from links.sql.model.schema import Column, TableSchema
-from links.sql.model.session import Disconnected, Failure, Postponed, Session, StatementFailed
+from links.sql.model.session import Disconnected, Failure, Postponed, Result, Session, StatementFailed
 from links.sql.schemas.catalog import Catalog
 from links.sql.schemas.prepared import check_cause, retrying
 from links.sql.schemas.schema_cache import cached_schema
@@ -53,6 +53,11 @@ _SHARED_SIZE: Final = 16_000
 _INSERT_CONNECTIONS: Final = 3
 """The most connections that insert into one table at once, unless it is FIFO."""
 
+Notifying: TypeAlias = Callable[
+    [Session, Callable[[], Awaitable[Result]], str, str | None], Awaitable[tuple[Result, bool]]
+]
+"""A function like `Notifier.insert_and_notify`."""
+
 
 class NewMessage(NamedTuple):
     """A message to insert, with its due time and id if it has them."""
@@ -63,13 +68,23 @@ class NewMessage(NamedTuple):
 
 
 class Insert(Operation):
-    """Insert messages in one transaction. It is not resumed after a lost connection, which could duplicate them."""
+    """Insert messages in one transaction. It is not resumed after a lost connection, which could duplicate them.
+
+    With `notifying`, a single message may be announced to other processes in the round trip of its INSERT.
+    """
 
     atomic = True
 
     def __init__(
-        self, writer: TableWriter, group: str | None, messages: Sequence[NewMessage], *, returning: bool = False
+        self,
+        writer: TableWriter,
+        group: str | None,
+        messages: Sequence[NewMessage],
+        *,
+        returning: bool = False,
+        notifying: Notifying | None = None,
     ) -> None:
+        self._notifying = notifying
         self._writer = writer
         self._table = writer.table
         self._group = group
@@ -78,6 +93,8 @@ class Insert(Operation):
         self._current = range(0)
         """The indexes of the messages that are being written."""
         self.inserted = False
+        self.notified = False
+        """Whether other processes have already been told about the new row."""
         self.id: Any = None
         """The generated id, if `returning` was set."""
         self.culprit = ""
@@ -177,9 +194,13 @@ class Insert(Operation):
         self.inserted = False
         if self._returning and row_id is None and not writer.inserter.reports_id(schema[self._returning]):
             raise unknown_id(self._table)
+        insert = partial(writer.inserter.insert_rows, session, schema, rows, once=None, returning=self._returning)
         # Whatever a trigger writes in place of the row must be rolled back.
         async with session.atomic() if schema.suppresses_writes else nullcontext():
-            result = await writer.inserter.insert_rows(session, schema, rows, once=None, returning=self._returning)
+            if self._notifying is None:
+                result = await insert()
+            else:
+                result, self.notified = await self._notifying(session, insert, self._table.name, self._group)
             if not result.rowcount:
                 raise insert_suppressed(schema.name)
         self.inserted = True

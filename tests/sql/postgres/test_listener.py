@@ -17,7 +17,7 @@ import trio
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.sql import SqlBroker, SqlQueue
 from links.sql.model.timing import TIMING
-from links.sql.postgres import listener
+from links.sql.postgres import listener, notifier
 from links.sql.postgres.notifier import payload
 from settlement import RetryAfter
 from tests.servers.pgbouncer import pgbouncer
@@ -167,6 +167,29 @@ async def test_one_notification_for_many_rows(database: str) -> None:
     assert sorted(map(int, found)) == list(range(200))
 
 
+async def test_a_lone_publish_notifies_once_before_it_has_read_its_result(
+    database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(TIMING, "notification", 0.0)
+    tables = PostgresTables(database).create()
+    parts = urlsplit(database)
+    async with (
+        faulty_network(parts.hostname or "", parts.port or 5432) as network,
+        (producer := SqlBroker(network.url(database))).connect(),
+    ):
+        publisher = producer.publisher(tables.table())
+        async with notified(database, "jobs", 1) as payloads:
+            await publisher.publish(b"a")  # This also reads the table's schema.
+        assert payloads == [""]
+        async with trio.open_nursery() as nursery:
+            async with notified(database, "jobs", 1) as payloads:
+                network.freeze_to_client()
+                nursery.start_soon(publisher.publish, b"b")
+            assert payloads == [""]
+            assert [row["payload"] for row in tables.rows()] == [b"a", b"b"]
+            network.thaw()
+
+
 async def test_settlement_sends_no_notification(database: str) -> None:
     """A retry, delay or move wakes only this process. Other processes find the row by polling."""
     tables = PostgresTables(database).create()
@@ -226,6 +249,24 @@ async def test_a_failed_notification_does_not_fail_the_publish(
         "cannot send notifications (NOTIFY); consumers find new rows by polling until this recovers: permission denied"
     ) in failed
     assert again.endswith("can send notifications (NOTIFY) again")
+
+
+@pytest.mark.parametrize(
+    "fault", ["SELECT pg_advisory_xact_lock(1)", "SELECT pg_terminate_backend(pg_backend_pid())"], ids=["lock", "loss"]
+)
+async def test_a_publish_is_confirmed_and_announced_although_the_notification_behind_it_fails(
+    database: str, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    faults = [(fault, {})]
+    notification = notifier.notification
+    monkeypatch.setattr(notifier, "notification", lambda *queue: faults.pop() if faults else notification(*queue))
+    tables = PostgresTables(database).create()
+    with psycopg.connect(database, autocommit=True) as other:
+        other.execute("SELECT pg_advisory_lock(1)")
+        async with (producer := SqlBroker(database)).connect(), notified(database, "jobs", 1) as payloads:
+            await producer.publisher(tables.table()).publish(b"a")
+    assert payloads == [""]
+    assert [row["payload"] for row in tables.rows()] == [b"a"]
 
 
 async def test_a_terminated_listener_reconnects_and_triggers_a_poll(
