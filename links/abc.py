@@ -463,7 +463,7 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
             `on_undecodable`, as it does for a subscription with a decoder.
         refunds: True if `decide` observes `RetryAfter.counted`, and `postpone` is implemented. Otherwise every delay
             counts as an attempt, and the runtime warns once.
-        has_due_times: Internal. Whether a message can arrive before it is due, so that `plan_if_early` is needed.
+        has_due_times: Internal. Whether a message can arrive before it is due, so that `plan_early` is needed.
     """
 
     name: str
@@ -625,20 +625,20 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
         """
         return None
 
-    def plan_if_early(self, delivery: Delivery[Any], policy: Policy) -> Plan[Any] | None:  # noqa: ARG002 -- for overrides
-        """For the runtime: plan how a message that is not due yet goes on waiting, without I/O.
+    def plan_early(self, batch: Sequence[Received[Any]], policy: Policy) -> Mapping[Received[Any], Plan[Any]]:  # noqa: ARG002 -- for overrides
+        """For the runtime: plan how the messages that are not due yet go on waiting, without I/O.
 
-        With `has_due_times`, this is called for each delivery as it is received. The plan is carried out before any
-        decoder, limit or handler sees the delivery. It must use no attempt, and have no steps after the settlement.
+        With `has_due_times`, this is called for all deliveries as they are received. A plan is carried out before any
+        decoder, limit or handler sees its delivery. It must use no attempt, and have no steps after the settlement.
 
         Args:
-            delivery: The delivery, which is not decoded yet.
+            batch: The new deliveries, which are not decoded yet.
             policy: The subscription's policy.
 
         Returns:
-            The plan, or None if the message is due.
+            The plan for each delivery that is early, in their order.
         """
-        return None
+        return {}
 
     def identify(self, delivery: Delivery[Any]) -> Hashable:
         """Return a small value by which a `Breaker` recognizes a returning message; `Delivery.id` by default."""

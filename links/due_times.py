@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from datetime import datetime
-from typing import Any
+from typing import Any, Final
 
 from links.abc import log, log_fields
 from settlement.delivery import Delivery
@@ -12,6 +12,9 @@ from settlement.due_times import DUE_HEADER, LONGEST_DELAY, time_left
 from settlement.outcomes import Duration, due_time
 
 __all__ = ["DueTimes", "delay_of", "wall_time"]
+
+_NOTICEABLY_EARLY: Final = 1.0
+"""The seconds by which a message must be early to cause a warning. No two clocks agree exactly."""
 
 
 def wall_time() -> float:
@@ -59,8 +62,8 @@ class DueTimes:
         return 0.0
 
     def warn_of_early(self, delivery: Delivery[Any], left: float, likely_cause: str) -> None:
-        """Log, the first time, that a delivery has come `left` seconds early although it should have waited."""
-        if self._warned_of_early:
+        """Log, the first time, that a delivery has come noticeably early, by `left` seconds, instead of waiting."""
+        if self._warned_of_early or left <= _NOTICEABLY_EARLY:
             return
         self._warned_of_early = True
         log.warning(

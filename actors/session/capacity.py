@@ -146,15 +146,6 @@ class Capacity:
             await self._holds.acquire()
             self._held.add(received)
 
-    def hold_if_possible(self, received: Received[Any]) -> bool:
-        """Reserve room to hold a delivery without waiting for it. Return False if there is none."""
-        if not self.can_hold:
-            return False
-        if self._holds is not None:
-            self._holds.acquire_nowait()
-            self._held.add(received)
-        return True
-
     def end_hold(self, received: Received[Any]) -> None:
         """Free the room that `hold` has reserved for a delivery, if there is any."""
         if received in self._held and self._holds is not None:

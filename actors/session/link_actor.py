@@ -378,7 +378,6 @@ class LinkActor:
         postponer = Postponer(
             source,
             subscription.policy,
-            recorder,
             in_flight,
             backlog,
             pre_settlement,

@@ -7,13 +7,12 @@ from typing import Any
 
 import attrs
 
-from actors.reporting.recorder import LedgerRecorder
 from actors.session.backlog import Backlog
 from actors.session.in_flight import InFlight
 from actors.session.pre_settlement import PreSettlement
 from actors.session.settler import Settler
 from links.abc import Received, Settlement, Source
-from settlement.plans import Plan, Wait
+from settlement.plans import Plan
 from settlement.policy import Policy
 
 __all__ = ["Postponer"]
@@ -26,7 +25,6 @@ class Postponer:
     Attributes:
         source: The subscription's source.
         policy: The subscription's policy.
-        recorder: Logs that no more deliveries can be held.
         in_flight: The session's deliveries.
         backlog: Takes the deliveries that are kept.
         pre_settlement: Publishes copies.
@@ -36,7 +34,6 @@ class Postponer:
 
     source: Source[Any]
     policy: Policy
-    recorder: LedgerRecorder
     in_flight: InFlight
     backlog: Backlog
     pre_settlement: PreSettlement
@@ -52,20 +49,14 @@ class Postponer:
         else:
             self._carry_out(received, plan)
 
-    def take_early(self, batch: Sequence[Received[Any]]) -> list[Received[Any]]:
+    def take_early(self, batch: Sequence[Received[Any]]) -> Sequence[Received[Any]]:
         """Take over those of some new deliveries that are not due yet, and return the others."""
-        due: list[Received[Any]] = []
-        for received in batch:
-            plan = self.source.plan_if_early(received.delivery, self.policy)
-            if plan is None:
-                due.append(received)
-                continue
-            waits = bool(plan.before) and isinstance(plan.before[0], Wait)
-            if waits and not self.in_flight.capacity.hold_if_possible(received):
-                # It waits all the same, in a slot that a message for a handler could have had.
-                self.recorder.hold_filled()
+        early = self.source.plan_early(batch, self.policy)
+        if not early:
+            return batch
+        for received, plan in early.items():
             self._carry_out(received, plan)
-        return due
+        return [received for received in batch if received not in early]
 
     def _carry_out(self, received: Received[Any], plan: Plan[Any]) -> None:
         if plan.before:

@@ -4,13 +4,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, cast
 
 import attrs
 
-from links.abc import Link, Lost
+from links.abc import Link, Lost, Received
 from links.amqp.addresses import Queue
 from links.amqp.connections.connection import AmqpConnection
 from links.amqp.consuming.advice import early_cause, held_delay_warning, is_broker_j
@@ -50,8 +50,6 @@ _AT_A_TIME: Final = Scheduled(DELIVERY_TIME)
 _AFTER_A_DELAY: Final = Scheduled("x-opt-delivery-delay")
 _DUE_HEADER_NAME: Final = DUE_HEADER.encode()
 _DELIVERY_TIME_NAME: Final = DELIVERY_TIME.encode()
-_NOTICEABLY_EARLY: Final = 1.0
-"""The seconds by which a message must be early to cause a warning. No two clocks agree exactly."""
 _DISCARD: Final[Plan[SettlementAction]] = Plan(FinalStatus.DROPPED, Accepted())
 """The plan for a job's `Drop`, which accepts the message instead of rejecting it.
 
@@ -118,15 +116,24 @@ class JobSource(AmqpSource):
         plan = super()._keeping(plan, retry, always=always)
         return kept_by_link(plan, retry) if self._keeps_held else plan
 
-    def plan_if_early(self, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction] | None:  # noqa: ARG002
-        """Plan how a message that is not due yet goes on waiting; see `links.abc.Source.plan_if_early`."""
-        arrival: Arrival = delivery._handle  # pyright: ignore[reportPrivateUsage]
-        raw = arrival.raw
-        # This runs for every message. Searching for the names is cheaper than parsing the sections before the body.
-        before_body = raw[: len(raw) - len(delivery.body)]
-        if (_DUE_HEADER_NAME not in before_body and _DELIVERY_TIME_NAME not in before_body) or arrival.has_waited:
-            return None
+    def plan_early(self, batch: Sequence[Received[Any]], policy: Policy) -> dict[Received[Any], Plan[Any]]:  # noqa: ARG002
+        """Plan how the messages that are not due yet go on waiting; see `links.abc.Source.plan_early`."""
+        plans: dict[Received[Any], Plan[Any]] = {}
+        for received in batch:
+            raw = received.token.raw
+            # This runs for every message. Searching for the names is cheaper than parsing the sections before the body.
+            before_body = raw[: len(raw) - len(received.delivery.body)]
+            if _DUE_HEADER_NAME not in before_body and _DELIVERY_TIME_NAME not in before_body:
+                continue
+            if plan := self._plan_if_early(received.delivery, received.token):
+                plans[received] = plan
+        return plans
 
+    def _plan_if_early(self, delivery: Delivery[Any], arrival: Arrival) -> Plan[SettlementAction] | None:
+        """Return how a message that may have a due time goes on waiting, or None if it is due."""
+        if arrival.has_waited:
+            return None
+        raw = arrival.raw
         header = delivery.headers.get(DUE_HEADER)
         annotation = delivery_time(raw)
         by_header = 0.0 if header is None else self._due_times.time_left(delivery, header)
@@ -141,7 +148,7 @@ class JobSource(AmqpSource):
             was_ignored = by_annotation > 0 and was_acquired(raw)
         else:
             was_ignored = isinstance(self._delays, Scheduled) and (by_annotation > 0 or not waiting.scheduled)
-        if was_ignored and left > _NOTICEABLY_EARLY:
+        if was_ignored:
             self._due_times.warn_of_early(delivery, left, early_cause(self._broker.connection.peer))
         if not can_be_counted(delivery):
             waiting = attrs.evolve(waiting, copies=False)

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
-from typing import Final
 
 import attrs
 import trio
@@ -22,7 +21,7 @@ from links.pubsub.jobs import JobSource
 from links.pubsub.ownership import filter_warning, topic_problem
 from links.pubsub.publisher import PubSubPublisher, to_protobuf
 from links.pubsub.topology import get_resource, list_subscriptions, read_settings, settings_of, status_of
-from links.pubsub.wait_topic import WaitTopic
+from links.pubsub.wait_topic import LOOKUP_INTERVAL, LOOKUP_RETRY_INTERVAL, LOOKUP_TIMEOUT, WaitTopic
 from links.pubsub.wire import GET_SUBSCRIPTION
 from settlement.attempts import RETRY_HEADER
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
@@ -30,13 +29,6 @@ from settlement.due_times import DUE_HEADER, encode_due
 from settlement.outcomes import Duration
 
 __all__ = ["JobPublisher", "ReturningPublisher"]
-
-_LOOKUP_INTERVAL: Final = 60.0
-"""Seconds for which a lookup is trusted. A project's quota allows only a few thousand such requests a minute."""
-_LOOKUP_RETRY_INTERVAL: Final = 10.0
-"""Seconds until a lookup that got no answer is repeated."""
-_LOOKUP_TIMEOUT: Final = 5.0
-"""The most seconds for which a publish waits for a lookup, if it can do without the answer."""
 
 
 class JobPublisher(PubSubPublisher):
@@ -138,11 +130,11 @@ class JobPublisher(PubSubPublisher):
         async with self._wait_lock:
             if trio.current_time() < self._wait_trusted_until:
                 return
-            with trio.move_on_after(_LOOKUP_TIMEOUT), suppress(LinkBroken, LinkRefused, ConnectionBroken):
+            with trio.move_on_after(LOOKUP_TIMEOUT), suppress(LinkBroken, LinkRefused, ConnectionBroken):
                 await topic.read(self._broker.connection)
             if topic.problem is not None and not topic.is_unreadable:
                 raise PublishNotAccepted(f"the delayed message was not sent, because {topic.problem}")
-            self._wait_trusted_until = trio.current_time() + _LOOKUP_INTERVAL
+            self._wait_trusted_until = trio.current_time() + LOOKUP_INTERVAL
 
     async def check_access(self) -> None:
         """Raise `LinkRefused` if a publish is known to fail, for `actors.admin.check`. Cancellation: has no effect."""
@@ -188,13 +180,13 @@ class JobPublisher(PubSubPublisher):
         """Look the subscription up, and keep the previous result if that fails. Cancellation: has no other effect."""
         if self._asked_on is connection:
             # A slow lookup must not make one publish after another exceed its caller's time limit.
-            self._trusted_until = trio.current_time() + _LOOKUP_RETRY_INTERVAL
-        interval = _LOOKUP_RETRY_INTERVAL
-        with trio.move_on_after(_LOOKUP_TIMEOUT if self.topic else math.inf):
+            self._trusted_until = trio.current_time() + LOOKUP_RETRY_INTERVAL
+        interval = LOOKUP_RETRY_INTERVAL
+        with trio.move_on_after(LOOKUP_TIMEOUT if self.topic else math.inf):
             self._is_asking = True
             try:
                 may_ask = await self._look_up(connection)
-                interval = _LOOKUP_INTERVAL if may_ask else math.inf
+                interval = LOOKUP_INTERVAL if may_ask else math.inf
             except (LinkBroken, LinkRefused, ConnectionBroken) as error:
                 if not self.topic:
                     text = f"the message was not sent, because the topic of {self.name!r} is unknown: {error}"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -10,7 +10,7 @@ from typing import Any, Final
 import attrs
 
 from links import due_times
-from links.abc import Publisher, log, log_fields
+from links.abc import Publisher, Received, log, log_fields
 from links.errors import LinkBroken, LinkRefused
 from links.pubsub.attempts import Attempts
 from links.pubsub.base_broker import BaseBroker
@@ -57,8 +57,6 @@ _RELEASED_LIMIT: Final = 5
 _EARLY_CAUSE: Final = (
     "Check that the clocks of the workers agree, and that other programs publish delayed messages to the wait topic"
 )
-_UNREMARKABLE_EARLINESS: Final = 1.0
-"""The seconds by which even clocks that are kept in step may differ."""
 
 
 class JobSource(PubSubSource):
@@ -180,10 +178,16 @@ class JobSource(PubSubSource):
         topic = self._wait_topic_for(delivery)
         return None if topic is None else Waiting(topic, due_times.wall_time())
 
-    def plan_if_early(self, delivery: Delivery[Any], policy: Policy) -> Plan[Any] | None:
-        """Plan how a message goes on waiting if it is not due yet; see `links.abc.Source.plan_if_early`."""
-        if DUE_HEADER not in delivery.headers:
-            return None
+    def plan_early(self, batch: Sequence[Received[Any]], policy: Policy) -> dict[Received[Any], Plan[Any]]:
+        """Plan how the messages that are not due yet go on waiting; see `links.abc.Source.plan_early`."""
+        plans: dict[Received[Any], Plan[Any]] = {}
+        for received in batch:
+            if DUE_HEADER in received.delivery.headers and (plan := self._plan_if_early(received.delivery, policy)):
+                plans[received] = plan
+        return plans
+
+    def _plan_if_early(self, delivery: Delivery[Any], policy: Policy) -> Plan[Any] | None:
+        """Return how a message with a due time goes on waiting, or None if it is due."""
         left = self._due_times.time_left(delivery, delivery.headers[DUE_HEADER])
         if left <= 0:
             return None
@@ -191,8 +195,7 @@ class JobSource(PubSubSource):
         if plan is None:
             self._warn_of_far_time(delivery)
             return None
-        if left > _UNREMARKABLE_EARLINESS:
-            self._due_times.warn_of_early(delivery, left, _EARLY_CAUSE)
+        self._due_times.warn_of_early(delivery, left, _EARLY_CAUSE)
         if policy.max_attempts is None:  # The link of such a job cannot keep a message, so it is nacked after a wait.
             plan = super().decide(RetryAfter(min(left, self._facts.max_lease)), delivery, policy)
             return attrs.evolve(plan, line=FinalStatus.DELAYED)

@@ -33,13 +33,13 @@ from links.pubsub.topology import (
 from settlement.delivery import OutgoingMessage
 from settlement.pubsub_jobs import LONGEST_KEEP
 
-__all__ = ["LOOKUP_INTERVAL", "LOOKUP_TIMEOUT", "CopyPublisher", "WaitTopic", "has_backoff"]
+__all__ = ["LOOKUP_INTERVAL", "LOOKUP_RETRY_INTERVAL", "LOOKUP_TIMEOUT", "CopyPublisher", "WaitTopic", "has_backoff"]
 
 LOOKUP_INTERVAL: Final = 60.0
 """Seconds for which a lookup is trusted. A project's quota allows only a few thousand such requests a minute."""
 LOOKUP_TIMEOUT: Final = 5.0
 """The most seconds that a lookup may take."""
-_LOOKUP_RETRY_INTERVAL: Final = 10.0
+LOOKUP_RETRY_INTERVAL: Final = 10.0
 """Seconds until a lookup that got no answer is repeated."""
 _LABELS: Final = {"trio-settlement": "wait"}
 """The label that marks a wait subscription. Its name alone could be that of another program's subscription."""
@@ -145,7 +145,7 @@ class WaitTopic(CopyPublisher):
             await self._broker.until_up()
             if trio.current_time() < self._trusted_until:
                 return
-            interval = _LOOKUP_RETRY_INTERVAL
+            interval = LOOKUP_RETRY_INTERVAL
             with trio.move_on_after(LOOKUP_TIMEOUT):
                 try:
                     await self.look_up(self._broker.connection)
