@@ -13,6 +13,7 @@ from actors.admin import check, depth
 from links import due_times
 from links.amqp import AmqpBroker, Metadata
 from links.amqp.connections.connection import AmqpConnection
+from links.amqp.consuming.keeping import CopyPublisher
 from links.amqp.vendors.artemis import ArtemisManagement
 from links.sql import SqlBroker, Table
 from settlement import Backoff, DeadLetter, Hold, RetryAfter, Stored
@@ -129,6 +130,25 @@ async def test_a_held_retry_whose_copy_is_refused_is_released(site, monkeypatch,
     async with site.app().open() as runtime:
         await site.wait_for(runtime, acked=1)
     assert site.calls == [(1, 1), (1, 1)]
+
+
+@on("artemis")
+async def test_the_only_handler_does_not_wait_for_the_copy_of_a_retry(site, monkeypatch):
+    send = CopyPublisher.send
+    copies_may_go = trio.Event()
+
+    async def send_later(self, message):
+        await copies_may_go.wait()
+        await send(self, message)
+
+    monkeypatch.setattr(CopyPublisher, "send", send_later)
+    monkeypatch.setattr("actors.supervision.publishing.SLOW", HOURS)
+    async with (app := site.app(first_fails(HOURS))).open(create=True) as runtime:
+        await app.publish_many(site.job, [7, 8])
+        await until(lambda: len(site.calls) == 2)
+        copies_may_go.set()
+        await site.wait_for(runtime, delayed=2)
+    assert site.calls == [(7, 1), (8, 1)]
 
 
 @on(("4.3", CLASSIC), "4.2")

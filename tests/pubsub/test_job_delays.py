@@ -343,7 +343,8 @@ async def test_a_purge_with_the_workers_stopped_leaves_nothing(calendar, shop):
 
     shop.handle(handler)
     await shop.publish([30, HOUR])
-    await run_until(shop, lambda: len(shop.calls) == 2)
+    # The relay has received the long retry, which therefore waits for the subscription's backoff during the purge.
+    await run_until(shop, lambda: len(shop.calls) == 2 and any(shop.deliveries("orders.wait")))
     for name in ("orders", "orders.wait"):
         shop.store.subscription(full_name("subscription", name)).clear()
     calendar.advance(2 * HOUR)

@@ -228,7 +228,10 @@ class Backlog:
         return refused
 
     def clear(self) -> None:
-        """Discard all messages."""
+        """Discard all messages, including those that are leased or wait for their backoff."""
+        for entry in self._entries.values():
+            self._end_lease(entry)
+            entry.state = _State.DONE  # The scheduler still refers to the entry.
         self._entries.clear()
         self._ready.clear()
         self._keys.clear()
