@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any
+from operator import attrgetter
+from typing import Any, Final
 
 import trio
 
@@ -14,6 +15,8 @@ from actors.supervision.isolation import QUIET, WIND_DOWN, split
 from links.abc import Received
 
 __all__ = ["SuspectIntake"]
+
+_ATTEMPT: Final = attrgetter("delivery.attempt")
 
 
 class SuspectIntake(Intake):
@@ -40,8 +43,8 @@ class SuspectIntake(Intake):
         if self.end is not None or not self._session.traits.counts_crashes:
             return
         if not self._session.isolated:
-            limit = policy.max_attempts or math.inf
-            if any(each.delivery.attempt > limit and policy.overrun(each.delivery) == 1 for each in batch):
+            any_past_limit = max(map(_ATTEMPT, batch)) > (policy.max_attempts or math.inf)
+            if any_past_limit and any(policy.overrun(each.delivery) == 1 for each in batch):
                 self.activity = Activity.SUSPECT
                 self.stop(SessionEnd.SUSPECT)
                 self._changed()

@@ -143,7 +143,8 @@ def guarded(handler: Handler) -> Handler:
         if not isinstance(argument, Delivery):
             return await _call_with_batch(handler, argument)
         delivery: Delivery[Any] = argument  # pyright: ignore[reportUnknownVariableType] -- any message
-        since = _begin_call([delivery])
+        since = moment()
+        _begin_call(delivery, since)
         try:
             result = await handler(argument)
         except BaseException:
@@ -166,7 +167,9 @@ async def _call_with_batch(handler: Handler, argument: Any) -> Any:
     if not batch:
         return await handler(argument)  # middleware passes something of its own
 
-    since = _begin_call(batch)
+    since = moment()
+    for delivery in batch:
+        _begin_call(delivery, since)
     token = _BATCH.set(batch_of(batch[0]) or batch)
     try:
         result = await handler(argument)
@@ -192,14 +195,11 @@ async def _call_with_batch(handler: Handler, argument: Any) -> Any:
     return results if any(each is UNDONE for each in results) else result
 
 
-def _begin_call(deliveries: Sequence[Delivery[Any]]) -> int:
-    """Return the `moment` at which a call begins, and tell the transactions that its deliveries already have."""
-    since = moment()
-    for delivery in deliveries:
-        handle = handle_of(delivery)
-        if isinstance(handle, ClaimHandle) and handle.transaction is not None:
-            handle.transaction.call_began(since)
-    return since
+def _begin_call(delivery: Delivery[Any], since: int) -> None:
+    """If a delivery already has a transaction, tell it the `moment` at which a call of the handler begins."""
+    handle = handle_of(delivery)
+    if isinstance(handle, ClaimHandle) and handle.transaction is not None:
+        handle.transaction.call_began(since)
 
 
 def _undo(delivery: Delivery[Any], since: int, *, failed: bool = False) -> Transaction | None:

@@ -25,7 +25,8 @@ import contextlib
 import json
 from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence
 from functools import partial
-from operator import length_hint
+from itertools import chain
+from operator import attrgetter, length_hint
 from typing import Any, Final, NamedTuple
 
 from links.errors import OperationFailed
@@ -61,6 +62,7 @@ _LOOKAHEAD: Final = 15
 """How many extra rows an advisory claim examines, because others may hold the first ones."""
 _ADVISORY_TRIES: Final = 4
 """How many statements an advisory claim may run to get a row, because others may take the free locks first."""
+_PAYLOAD: Final = attrgetter("payload")
 
 
 def _token_arrays(tokens: Sequence[Token]) -> dict[str, Any]:
@@ -70,10 +72,11 @@ def _token_arrays(tokens: Sequence[Token]) -> dict[str, Any]:
     return {"ids": array(ids), "tokens": texts, "attempts": array(attempts), "delays": "{}"}
 
 
-def _size(payload: Any) -> int:
-    """Estimate the bytes of a payload or, in row mode, of a row."""
-    untyped: Any = payload
-    return sum(map(length_hint, untyped.values())) if type(payload) is dict else length_hint(payload)
+def _size(rows: Sequence[ClaimedRow], *, row_mode: bool) -> int:
+    """Estimate the bytes of some rows' payloads or, in row mode, of all their columns."""
+    payloads = map(_PAYLOAD, rows)
+    values = chain.from_iterable(each.values() for each in payloads) if row_mode else payloads
+    return sum(map(length_hint, values))
 
 
 def _changed(result: Result) -> dict[int, Any]:
@@ -158,7 +161,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
             return None
         rows = [statements.row(values, until) for until, *values in claim.rows]
         if rows:
-            size = sum([_size(row.payload) for row in rows])
+            size = _size(rows, row_mode=self.queue.table.payload is None)
             self.rows_per_statement = max(_RESULT_BYTES * len(rows) // (size + 1), 1)
         if rows and statements.schema.after_update_triggers:
             with session.waiting_for_locks():  # the leases are committed, so the claim cannot begin again
@@ -319,12 +322,12 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         self, session: PostgresSession, actions: Sequence[SettlementAction], tokens: Sequence[Token]
     ) -> _Writes:
         """Return the statements that apply any single-statement actions in one transaction."""
+        if actions.count(actions[0]) == len(actions) and destination_of(actions[0]) is None:  # the usual case
+            return _Writes([self._settlement(actions, tokens)], [range(len(actions))], ())
+
         batches: dict[Hashable, list[int]] = {}
-        if actions.count(actions[0]) == len(actions):
-            batches[None] = [*range(len(actions))]
-        else:
-            for index, action in enumerate(actions):
-                batches.setdefault(batch_key(action), []).append(index)
+        for index, action in enumerate(actions):
+            batches.setdefault(batch_key(action), []).append(index)
         writes = [self._settlement([actions[i] for i in each], [tokens[i] for i in each]) for each in batches.values()]
         # The other settlements in the transaction must not wait for a locked dead-letter table.
         has_moves = any(destination_of(actions[indexes[0]]) for indexes in batches.values())
@@ -347,7 +350,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         del results[: len(first)]
         changed: list[int] = []
         for indexes, result in zip(writes.indexes, results, strict=False):  # the claim's results follow
-            changed += [indexes[position] for position in _changed(result)]
+            changed += map(indexes.__getitem__, _changed(result))
         if claim:
             with contextlib.suppress(StatementFailed):  # the settlement is committed; unverified leases just expire
                 return guarded, changed, await self._claimed(session, results[len(writes.statements) :])
