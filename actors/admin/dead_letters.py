@@ -50,6 +50,12 @@ class DeadLetters:
     or cancellation loses no message, and the call can be repeated. The methods work under trio and under asyncio. Under
     asyncio, `visit` and `progress` are called in another thread.
 
+    The dead letters are read from the destination that the policy names. Without one, the methods follow a Pub/Sub
+    subscription's dead-letter policy, or a RabbitMQ queue's route through the default exchange. On Pub/Sub, they read
+    the topic's subscription of the same name, or its only one. For other exchanges, ActiveMQ's own dead-letter queue or
+    a custom `dead_letter` statement, pass `source`, which is `--from MODULE:NAME` on the command line. A filter is
+    applied in this process, except for its `member_of`.
+
     A dead letter's origin comes from its failure record, or from what RabbitMQ, Artemis or Pub/Sub added when it moved
     the message. The latest failure decides. A queue in which a message only expired or overflowed is its origin only if
     the message has not failed anywhere. A row that `dead_at` marks always belongs to its own queue.

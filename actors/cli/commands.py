@@ -41,7 +41,16 @@ def command() -> None:
 
     Exit codes: 0 success, 1 failed or not found, 2 wrong usage, 3 broker error, 4 incomplete, 128+N signal N.
 
-    With --json, some values also appear under an older key: "dead-lettered" and "in flight" in run, "table" in create,
+    With --json, a result has the key "subscription", and the attributes of the Python object that it shows: Ledger,
+    Depth, WaitingJob, DeadMessage or Report. Diagnostics and the findings of check have "level" and "message". Bytes
+    that are not UTF-8 become {"base64": ...}.
+
+    The results of create have "broker", "kind", "name", "action", "dry_run", "sql" and "error". Those of stats add
+    "dead_letters", "has_handler", "paused", "paused_at", "error" and any "limits". cancel-ticks reports "schedule" and
+    "tick". publish reports "total", "done" and "incomplete", and ranges of lines in "confirmed", "in_doubt" and
+    "unpublished". jobs show adds "progress" for a closing job.
+
+    Some values also appear under an older key: "dead-lettered" and "in flight" in run, "table" in create,
     "text" in check, and "dead" in stats.
     """
 

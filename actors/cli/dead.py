@@ -236,6 +236,7 @@ def replay(terminal: Terminal, application: Application, **options: Any) -> int:
 def delete(terminal: Terminal, application: Application, **options: Any) -> int:
     """Permanently delete dead letters, after asking.
 
-    Without a terminal, this needs --yes.
+    Without a terminal, this needs --yes. On AMQP and Pub/Sub, it reads the messages twice if it has to count them for
+    its question.
     """
     return _change(terminal, application, options, _DELETE)

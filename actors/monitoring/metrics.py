@@ -103,7 +103,8 @@ class Metrics(Instrument, Collector):
     * `limit_holds_back`, `limit_slots_used_ratio` and `limit_wait_seconds` have the further label `limit`, and describe
       each `Limit` of a job, for all workers together. They say whether a message of the job waits for it, which
       fraction of its concurrency is used, and how much is left of a slow-down. With `per_key`, the last two are for the
-      fullest key, and for the key that has to wait longest because of the rate or a slow-down.
+      fullest key, and for the key that has to wait longest because of the rate or a slow-down. Waiting for a limit does
+      not affect health.
 
     A job of the app that this process does not consume has only the series of its queue, dead letters and limits.
 

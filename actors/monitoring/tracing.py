@@ -158,7 +158,7 @@ class Tracing(Instrument):
     ) -> Generator[Mapping[str, bytes], None, None]:
         """Run a `with` block in a `send` span. Use it around `insert`, `Outbox.record` or `publish_many`.
 
-        This also works outside trio.
+        This also works outside trio. Around `Outbox.record`, pass a publisher as `to`, rather than a job.
 
         Args:
             to: The job or publisher to name in the span. Nothing is sent to it. A job does not know its app's broker,

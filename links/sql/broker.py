@@ -97,6 +97,20 @@ class SqlBroker(Broker):
     * `mysql://user:password@host:3306/database` or `mariadb://…`, with the parameters below. Needs the `mysql` extra.
       The scheme may also be `mysql2` or `trilogy`.
 
+    MySQL is accepted from 8.0.1, but the SQL that creates tables needs 8.0.13. In releases before 8.0.33, `ALTER TABLE`
+    can fail on those tables, `insert(once=True)` can need further privileges, and a session can outlive `KILL`.
+
+    Connections are opened on demand, and closed within 30 seconds of their last use. Heartbeats keep a server's idle
+    timeouts from ending a session that is in use. A lost server is tried again every second if a queue uses leases. A
+    Galera node that is not ready counts as read-only. On MySQL and MariaDB, the broker obeys `read_only=ON` even with
+    an administrator's account, which adds checks to each transaction. Logs and errors omit the password.
+
+    Some proxies restrict the broker. It cannot end a lost connection's session through PgBouncer, Pgpool-II or
+    ProxySQL. It cannot stop a cancelled statement through ProxySQL either, so it closes the connection, and the
+    statement may run on. A PostgreSQL proxy that invents process ids counts as a pooler, for which `AdvisoryLock` needs
+    `direct_url`. If one address leads to several servers at once, a slow statement can be mistaken for a silent
+    connection.
+
     While Django's tests use a copy of a database, a broker for the original raises `LinkRefused`. See `from_django`.
 
     White space around a URL is ignored, unless a SQLite file exists whose name ends with it. In a server's URL, other
@@ -121,7 +135,9 @@ class SqlBroker(Broker):
         poll_interval: The time between polls of an empty queue, as positive seconds or a `timedelta`. Each wait varies
             randomly by up to 20%. The default is one second, except that consumers notice commits to a SQLite file
             sooner, and poll MySQL and MariaDB more often while a queue has recently had rows. While the broker
-            listens to PostgreSQL for more than 50 queues, it is two seconds for those with leases.
+            listens to PostgreSQL for more than 50 queues, it is two seconds for those with leases. Whatever the
+            interval, a PostgreSQL queue is polled every second for a minute after an `insert` may have skipped its
+            notification.
         listen_notify: PostgreSQL only. Whether to announce and discover new rows with NOTIFY and LISTEN, on a channel
             named after the table. By default, consumers listen if they can have a session of their own and the server
             has connections to spare. With True, start-up fails if they cannot listen. Polling continues in any case.
@@ -365,9 +381,26 @@ class SqlBroker(Broker):
         * `"fetch"` returns the content of row `:id` under the table's column names, and can also use `:group`. It
           requires `"claim"`. Except on PostgreSQL, `"claim"` also requires `"fetch"`.
         * `"extend"` sets `locked_until` to `:until` if it still equals `:token`. It has the settlement parameters
-          except `:delay`. Not supported with FIFO tables.
+          except `:delay`. It must leave the attempt unchanged. If it breaks these rules, it is rolled back, and the old
+          lease runs out. Not supported with FIFO tables.
         * `"lock"` and `"unlock"` take the text `:key` and return true or false. They require `AdvisoryLock` on
-          PostgreSQL.
+          PostgreSQL. Give both, as in `SELECT pg_try_advisory_lock(hashtext(:key))` and
+          `SELECT pg_advisory_unlock(hashtext(:key))`, and do not let `"lock"` wait. If `"unlock"` fails or the claim is
+          cancelled, the connection is closed, so a lock that outlives its session needs an expiry of its own.
+
+        The result of a custom claim is verified in the same transaction. A claim is rolled back if it returns too many
+        ids, or leases a row that is already in flight. A skipped row or a failed settlement makes the subscription
+        degraded. In row mode, the row that `"fetch"` returns is the message.
+
+        On PostgreSQL, the built-in `AdvisoryLock` is `pg_try_advisory_lock(hashtextextended(key, 0))`. On MySQL and
+        MariaDB, it is a `GET_LOCK` named `database.key`, or that name's SHA-256 hash if the server would not accept the
+        name. Another program that holds such a lock keeps the rows with that key waiting. Under a row lock or an
+        advisory lock, a batch is claimed on one connection and settled with one commit.
+
+        If triggers make updates slow, lengthen the lease. It must be long enough to settle 250 rows, and twice as long
+        as it takes to renew all rows in flight. After a claim has reached the server's statement timeout, fewer rows
+        are claimed at once. A queue's first large message after many small ones can delay the broker's other queues
+        while it is transferred.
 
         Args:
             table: The table's definition, or a `Job` without a source, which stands for its table and group. To get

@@ -129,6 +129,30 @@ class Table(Generic[R]):
     Only `name` and `id` are required. Omit a role if the table has no column for it. `standard` defines a new table,
     and `SqlBroker.create` or the SQL from `ddl` creates it.
 
+    With an index in claim order, rows that are not yet due do not slow down claims, unless more than 16 priorities each
+    have over 500 such rows. A nullable `priority` or `retry_after` is left out of the claim order, unless the
+    definition fills the column, as with `defaults`. Times are rounded up to their column's precision.
+
+    In row mode, `Delivery.body` is the row as a JSON object, with times in ISO 8601 and other non-JSON values as
+    strings. A body that you publish has the same form.
+
+    A row that moves to a dead-letter table keeps its id, unless that table already has the id or cannot store it
+    unchanged. The row then gets a new id, and the header `x-id-change` records both as `old -> new`, so that a replay
+    restores the first. Without a `headers` column, only generated ids are replaced, and any other collision refuses the
+    dead letter.
+
+    A row whose headers are unreadable is treated as undecodable, and becomes a dead letter with its headers unchanged,
+    unless the policy has an `on_undecodable`. If `dead_letter` is unset or is a publisher, the row is skipped instead.
+    More than 10,000 skipped rows block a queue that uses locks, and use up attempts under a lease.
+
+    When an app's job with `record_failure` is retried under a lease, the `headers` column keeps the latest failure
+    under `x-retry-cause`. That is an object with `error_type`, `reason`, `attempts`, `source`, `time` and `worker`.
+    Handlers do not see it, and dead letters and replays do not keep it. If the column cannot take it, the job is
+    retried without it, and the worker warns once.
+
+    Foreign keys that refer to the table can be added while workers run. The library checks what those keys would do to
+    its own statements, but not what your triggers do.
+
     Raises:
         ValueError: A name is empty or malformed, one column has two roles, a `generated` column has no role, `fifo` is
             set without `group`, `ordered`, `fair` or a job set conflicts with the roles, `row` is unsupported or

@@ -35,6 +35,6 @@ async def test_notification_wakes_a_queue_before_its_next_poll(database, notifie
         for _ in range(2):  # the first poll needs no notification
             with trio.fail_after(10):
                 tables.run(insert)
-                assert bodies(await link.receive(1)) == [b"a chair"]
+                assert bodies(await link.receive(1)) == [b'"a chair"']
             with trio.move_on_after(0.3):  # let the link find the queue empty
                 await link.receive(1)
