@@ -11,7 +11,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 import trio
 
 from links.abc import Broker, ConnectionState, log
-from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed
+from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, OperationFailed
 from links.runtime import CHECKING, PROBLEMS, Problems, connection_of
 from links.set_store import SetStore
 from links.sql.connections.shared import Connections
@@ -242,6 +242,17 @@ class Database:
         finally:
             if problems is not None and reported:
                 problems.withdraw(doing, reporter)
+
+    async def until_answering(self) -> bool:
+        """Wait until the database answers a query on a shared connection. Return False if the query fails instead.
+
+        Cancellation: no effect.
+        """
+        try:
+            await self.call(_ping, "waiting for the database")
+        except LinkError:
+            return False
+        return True
 
     def probe(self) -> None:
         """Ping the database in the background. Otherwise an idle broker would not notice an outage, or ever give up."""

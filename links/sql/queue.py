@@ -582,7 +582,7 @@ class SqlQueue(Source[R]):
 
             link: LeaseLink[R] | LockLink[R]
             if isinstance(store, LeaseStore):
-                link = LeaseLink(context, store, self._losses)
+                link = LeaseLink(context, store, self._losses, database.until_answering)
                 consumer.reconnected = link.reconnected
             else:
                 pool = stack.enter_context(closing(dialect.pool(exclusive=isinstance(store, AdvisoryStore))))

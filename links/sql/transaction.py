@@ -97,6 +97,9 @@ async def transaction(delivery: Delivery[Any] | Sequence[Delivery[Any]]) -> Asyn
     transaction on a separate connection, and the lease is still renewed. If the handler's SQL ends the transaction, the
     settlement fails with `TransactionEnded` and the delivery's final status is unknown.
 
+    If the server is unreachable, the first block under a `Lease` waits for it. The wait lasts as long as the lease,
+    but for at most half of what is left of the handler's time limit.
+
     A leased row that the handler has locked cannot be renewed, but nobody can claim it either. If that lock ends early,
     as after a failed statement on PostgreSQL, another consumer can claim the row, and this handler is cancelled. Under
     `RowLock`, a failed commit unlocks the row for a moment. If another consumer takes it then, no attempt is used.

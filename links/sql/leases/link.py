@@ -44,7 +44,7 @@ from links.sql.leases.rows import LeasedRow, LeasedRows, State, row_of
 from links.sql.leases.settler import Actions, LeaseSettler, lease_end
 from links.sql.leases.store import LeaseStore
 from links.sql.leases.submissions import LeaseSubmissions
-from links.sql.leases.transactions import LeaseTransactions
+from links.sql.leases.transactions import LeaseTransactions, UntilAnswering
 from links.sql.leases.writes import Release, Settle
 from links.sql.model.codec import any_large, total_size
 from links.sql.model.session import is_read_only
@@ -82,14 +82,18 @@ class LeaseLink(SqlLink[R]):
     keeps_leases = True
     spreads = True
 
-    def __init__(self, context: LinkContext, store: LeaseStore[Any, Any], losses: Losses) -> None:
+    def __init__(
+        self, context: LinkContext, store: LeaseStore[Any, Any], losses: Losses, until_answering: UntilAnswering
+    ) -> None:
         super().__init__(context)
         self._store = store
         self._losses = losses
         self._close_timeout = max(context.close_timeout, _MIN_CLOSE_TIMEOUT)
         submissions = self._submissions = LeaseSubmissions(context.connections.queues, store, self._note_quick_success)
         rows = self._rows = LeasedRows(store.duration, self.aside)
-        transactions = self._transactions = LeaseTransactions(context, store, rows, losses, self.aside)
+        transactions = self._transactions = LeaseTransactions(
+            context, store, rows, losses, self.aside, until_answering=until_answering
+        )
         releases = self._releases = LeaseReleases(context, store, submissions, rows, self.aside)
         renewals = self._renewals = LeaseRenewals(
             store, submissions, rows, self.aside, transactions=transactions, releases=releases

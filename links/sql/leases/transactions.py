@@ -6,9 +6,11 @@ The row is not locked unless the handler locks it, so its lease is still renewed
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, cast
+from typing import Any, TypeAlias, cast
+
+import trio
 
 from links.abc import Received, Settlement, Verdict, log, log_fields
 from links.errors import OperationFailed, RolledBack
@@ -28,7 +30,7 @@ from links.sql.consuming.handler_transactions import (
     verdict_for,
 )
 from links.sql.consuming.link import LinkContext
-from links.sql.consuming.outages import FORGIVEN, Losses
+from links.sql.consuming.outages import FORGIVEN, Losses, wait_until
 from links.sql.consuming.set_aside import SetAside
 from links.sql.consuming.settle_deadline import SettleDeadline
 from links.sql.leases.rows import LeasedRow, LeasedRows, State
@@ -39,6 +41,8 @@ from links.sql.model.timing import TIMING
 from settlement.delivery import Delivery
 from settlement.sql import Finish
 
+UntilAnswering: TypeAlias = Callable[[], Awaitable[bool]]
+"""Waits through an outage until the database answers, and returns False if it will not."""
 _CLOSED = "the link was closed before the handler transaction reached COMMIT"
 
 
@@ -59,7 +63,14 @@ class LeaseTransactions:
     isolation = None
 
     def __init__(
-        self, context: LinkContext, store: LeaseStore[Any, Any], rows: LeasedRows, losses: Losses, aside: SetAside
+        self,
+        context: LinkContext,
+        store: LeaseStore[Any, Any],
+        rows: LeasedRows,
+        losses: Losses,
+        aside: SetAside,
+        *,
+        until_answering: UntilAnswering,
     ) -> None:
         self.dialect = context.connections.dialect
         self.table = store.queue.table
@@ -68,6 +79,7 @@ class LeaseTransactions:
         self._rows = rows
         self._losses = losses
         self._aside = aside
+        self._until_answering = until_answering
         self._pool = TransactionPool(self.dialect)
         self._active: dict[Transaction, _Members] = {}
         self._discarded: set[Transaction] = set()
@@ -84,7 +96,7 @@ class LeaseTransactions:
         try:
             if self.dialect.single_writer:  # the settlement would wait for an extension that waits for our lock
                 await self._rows.until_renewed(self._active[current].deliveries)
-            if not await current.enter() or current not in self._active:
+            if not await self._enter(current) or current not in self._active:
                 raise not_in_flight(delivery)
         except BaseException:
             self.exit_block(current)
@@ -94,6 +106,28 @@ class LeaseTransactions:
                     attach(members.deliveries, None)
             raise
         return current
+
+    async def _enter(self, current: Transaction) -> bool:
+        """Open a block as `Transaction.enter` does. If no connection can be opened, wait for the server and try again.
+
+        Failing at once would repeat all that the handler has done so far, although its lease may outlast the outage.
+        The wait ends when the lease runs out, because that cancels the handler, or after half of the time that is left
+        of the handler's time limit. There is only one more try, because a server that answers may still have no
+        connection to spare, and this handler may hold the one that another needs.
+        """
+        try:
+            return await current.enter()
+        except Disconnected as error:
+            if current.entered:
+                raise
+            failure = error
+
+        is_back = False
+        with trio.move_on_at(wait_until(trio.current_time(), trio.current_effective_deadline())):
+            is_back = await self._until_answering()
+        if not is_back:
+            raise failure
+        return await current.enter()
 
     def _held(self, delivery: Delivery[Any], handle: ClaimHandle) -> Received[Any]:
         """Return the link's record of a delivery. Raises `TransactionUsageError` unless its row is `State.HELD`."""

@@ -1,5 +1,6 @@
 """The edges of a lease that outlives its connection. tests/promises checks the rule itself."""
 
+import math
 from urllib.parse import urlsplit
 
 import pytest
@@ -7,13 +8,14 @@ import trio
 
 from actors import App, Job
 from links.errors import LinkRefused
-from links.sql import Lease, SqlBroker, Table
+from links.sql import Lease, SqlBroker, Table, transaction
 from links.sql.connections.executor import Executor
 from links.sql.connections.pool import Pool
+from links.sql.connections.transaction_pool import TransactionPool
 from links.sql.leases.claims import Claim
 from links.sql.leases.lost_claims import LostClaims
 from links.sql.leases.writes import Extend, Settle
-from links.sql.model.session import Failure, StatementFailed
+from links.sql.model.session import Disconnected, Failure, StatementFailed
 from links.sql.model.timing import TIMING
 from settlement import DeadLetter
 from tests.support.faulty_network import faulty_network
@@ -301,3 +303,50 @@ async def test_only_dead_letters_wait_while_their_table_lacks_a_column(site, mon
         await until(lambda: not runtime.health().degraded)
     assert sorted(started) == ["bad", "good"]
     assert site.run("SELECT note FROM dead_work") == [("kept",)]
+
+
+@on_servers
+@pytest.mark.parametrize("outage", ["short", "longer than its time limit"])
+async def test_a_handler_that_reaches_its_transaction_in_an_outage_waits(site, monkeypatch, caplog, outage):
+    monkeypatch.setattr(TIMING, "reconnect", 0.2)
+    shorten_retry_delays(monkeypatch)
+    site.run("CREATE TABLE effects (attempt integer)")
+    calls = []
+    has_worked = trio.Event()
+    refusals = []
+    async with faulty_network("127.0.0.1", urlsplit(site.url).port) as network:
+        app = App(SqlBroker(network.url(site.url)))
+        job = Job("work", int)
+
+        @app.handle(job, lease=600, max_attempts=1)
+        async def work(delivery):
+            calls.append(delivery.attempt)
+            await has_worked.wait()
+            is_hurried = outage != "short" and len(calls) == 1
+            with trio.fail_after(2 if is_hurried else math.inf):
+                async with transaction(delivery) as connection:
+                    await connection.execute("INSERT INTO effects VALUES (%s)", [delivery.attempt])
+
+        take = TransactionPool.take
+
+        async def note_refusals(self, borrower, begin):
+            try:
+                return await take(self, borrower, begin)
+            except Disconnected as error:
+                refusals.append(error)
+                raise
+
+        monkeypatch.setattr(TransactionPool, "take", note_refusals)
+        async with app.open(create=True) as runtime:
+            await app.publish(job, 1)
+            await until(lambda: calls)
+            network.refuse()
+            network.cut()
+            has_worked.set()
+            await until(lambda: refusals and is_disconnected(runtime))
+            if outage != "short":
+                await until(lambda: "cannot begin the handler transaction" in caplog.text)
+            network.admit()
+            await runtime.wait_for("work", acked=1, in_flight=0, within=PATIENCE)
+    assert calls == ([1] if outage == "short" else [1, 1])
+    assert site.run("SELECT attempt FROM effects") == [(1,)]
