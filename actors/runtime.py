@@ -92,7 +92,8 @@ class Runtime:
 
     Args:
         *subscriptions: Subscriptions with distinct names. There must be one, unless there are `schedules`.
-        grace: The time that a drain allows running handlers before cancelling them.
+        grace: The time that a drain allows running handlers before cancelling them. If it cancels a message's last
+            attempt, the message gets another. In a database that needs a write, which a lock or an outage can prevent.
         close_timeout: The time allowed after the grace period for remaining settlements and publishes, and again for
             closing links and connections; greater than 0.
         observers: Synchronous functions that are called with each event from `actors.events`. If one raises, the

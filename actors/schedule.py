@@ -33,6 +33,10 @@ class Schedule:
     time is cancelled. A function is instead called in every process, by that process's clock, and a drain cancels it.
     Ticks are skipped while it runs, and `check` and `create` do not know which tables it uses.
 
+    If a schedule fails, the error is logged and the runtime is degraded. A running process logs and counts the ticks
+    that it skips or is too late for. The waiting tick of a schedule that was removed or renamed is still delivered, and
+    `trio-settlement check` warns of it.
+
     Cron expressions are read as Debian's cron reads them, including `@daily` and its kin. A sixth field in front gives
     the seconds, `?` in a day's field means `*`, and a range of weekdays can end with Sunday. Start-up warns if the
     seconds seem to be last.

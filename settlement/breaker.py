@@ -52,6 +52,15 @@ class Breaker:
     a retry limit, the default policy retries them after `wait` instead of stopping the runtime. A duplicate that an
     inbox or outbox skips is not a success. The breaker never ends a pause, and `Runtime.resume` does not close it.
 
+    While the breaker is open, the subscription is degraded but ready. It returns its prefetched messages, as in a
+    pause. On Pub/Sub, AMQP topics and AMQP queues that would expire, it keeps them instead, and a broker's consumer
+    timeout still applies to them. On such an AMQP queue, only the kept messages are tried. With `credit=20`, twenty bad
+    messages therefore keep the breaker open.
+
+    A run of bad messages looks like an outage until the breaker has tried its way past them. One failing webhook
+    endpoint makes such a run, even with `serial_by`, so give each service its own job and breaker. RabbitMQ 4.3
+    delivers due retries first, which can keep the breaker from getting past a run of dozens.
+
     Subscriptions that are given the same object, in one `trio.run`, open and close together. Give durations in seconds
     or as a `timedelta`.
 
@@ -65,7 +74,9 @@ class Breaker:
         wait: The time until the first probe; 5 seconds by default.
         max_wait: The longest wait between two rounds of probes; 5 minutes by default.
         patience: How long a message may keep failing, with no other to try, before its failures count; 3 hours by
-            default. A bad message in a quiet or ordered queue cannot be told from an outage in any other way.
+            default. A bad message in a quiet or ordered queue cannot be told from an outage in any other way. Set it
+            above the longest outage that one message must survive, or lower if a bad message must not block its FIFO
+            group for so long.
     """
 
     on: tuple[type[Exception], ...] = attrs.field(converter=_exception_classes)

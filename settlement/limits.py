@@ -20,7 +20,11 @@ _MIN_RATE: Final = 1e-8
 class Limit:
     """A limit on handlers that holds across all processes. Pass it to `App.handle` as `limited_by`.
 
-    A message that waits for a limit uses no attempt and no handler, and the wait does not count towards `within`.
+    A message that waits for a limit uses no attempt and no handler, and the wait does not count towards `within`. The
+    worker stays healthy meanwhile. It is degraded while the limit's database is down.
+
+    While messages are waiting for a limit, a worker on a database collects acknowledgements for up to 0.15 seconds, and
+    writes them together. If it is killed in that time, the jobs that had just finished run again.
 
     Of a limit without keys, each job in each worker holds a share, which it renews in the database about four times a
     second while it has work. Without that database, it starts nothing after a second, and its running calls go on. The
@@ -49,7 +53,8 @@ class Limit:
             A batch starts together, and delays the next by its size. Starts can be late, so a second can have one more
             than the rate. To keep to that, up to 9% of a rate above ten is left unused.
         per_key: If False, all the jobs that name the limit share it. If True, it belongs to one job with `fair=True`,
-            and applies to each `key` of that job's messages separately.
+            and applies to each `key` of that job's messages separately. Messages without a key take turns with the
+            keys, but are not limited. Under such a limit, a batch waits only briefly to fill.
     """
 
     name: str

@@ -128,7 +128,9 @@ class RetryAfter:
             outcome. With `counted=False`, zero or less becomes one second, so the seconds that you compute from a
             `Retry-After` header need no check even if its date has passed. The header's text is not accepted.
         counted: If False, the next delivery has the same `attempt`, and the retry limit does not apply. Nothing then
-            limits the repeats. Where the attempt cannot be given back, as on Pub/Sub, it counts, with a warning.
+            limits the repeats. Where the attempt cannot be given back, it counts, with a warning. That is so for a
+            plain subscription on Pub/Sub, in a table that has no `retry_after` column or a custom `retry_after`
+            statement, on an AMQP topic with `Hold`, and for an AMQP message that is too malformed to copy.
         slow_down: One of the limits that the handler is `limited_by`, or None. No worker then starts a message under
             that limit during the delay. If the limit has `per_key=True`, that concerns only this message's key.
     """

@@ -124,7 +124,10 @@ class Policy:
             exception. A queue table needs a `headers` column. False by default.
         isolate_crashes: Whether to dead-letter a message that keeps killing the process. A delivery one past
             `max_attempts` is handled alone, and a later one is dead-lettered without a call. True by default, but it
-            applies only with `max_attempts` and `dead_letter`, on a source that counts crashes as attempts.
+            applies only with `max_attempts` and `dead_letter`, on a source that counts crashes as attempts. Row locks
+            do not count them, and neither does an AMQP source with `count="copies"`. RabbitMQ's classic queues from 4.3
+            on and Artemis's queues count them only for an `App`. Before a delivery is handled alone, the subscription
+            finishes or returns its other messages. Other subscriptions and processes keep consuming.
     """
 
     max_attempts: int | None = None

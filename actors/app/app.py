@@ -85,9 +85,13 @@ class App(Generic[S]):
         broker: The broker of every job that names no other.
         lifespan: A function that returns an async context manager, such as `httpx.AsyncClient`. It is entered before
             the first delivery and left after the drain, in the task that opens the app, and can publish throughout. A
-            handler with a second parameter gets its value, unless that has a default other than None.
+            handler with a second parameter gets its value, unless that has a default other than None. Of the
+            commands, only `run` enters the lifespan.
         loop: The event loop of the lifespan, async handlers, `on_dead_letter` and scheduled functions: `"trio"` or
-            `"asyncio"`. Middleware always runs on trio.
+            `"asyncio"`. Middleware always runs on trio. An asyncio handler that is cancelled gets `close_timeout` to
+            clean up. asyncio stops its loop if a task that a handler has started raises `SystemExit` or
+            `KeyboardInterrupt`. `trio-settlement run` then resumes the loop, but a program that opens the app itself
+            ends.
         on_dead_letter: The default for this option of `handle`.
         pauses: The result of `pauses()` of any `SqlBroker`. Workers then obey `trio-settlement pause` and `resume`.
             They do not start until they have read that table.
@@ -229,8 +233,13 @@ class App(Generic[S]):
         """Return a decorator that makes a function the handler of a job, and leaves the function as it is.
 
         The handler takes a `Delivery`, and the value of the lifespan if it has a second parameter. It returns None or
-        an outcome. An `async def` runs on the app's event loop. A `def` runs in a thread, and a drain waits for its
-        outcome. Django's connections are closed after each call in a thread or on asyncio.
+        an outcome. An `async def` runs on the app's event loop. A `def` runs in a thread, and its outcome counts even
+        if it outlasts `within` or a drain. It cannot set signal handlers, because those need the main thread.
+
+        Django's connections are closed after each call in a thread or on asyncio. On trio, all async functions share
+        one Django connection, including middleware and the lifespan, and the app warns once if they use it. If one
+        function awaits inside a transaction while another needs the connection, that transaction is rolled back and
+        its code gets a `RuntimeError`. A handler that returns without ending its Django transaction fails too.
 
         Whatever the handler raises fails only its own delivery. The policy gets an exception such as `SystemExit` as
         the `__cause__` of a `RuntimeError`. A result that is not an outcome makes the message a dead letter at once.
@@ -241,7 +250,8 @@ class App(Generic[S]):
         Args:
             job: The job.
             concurrency: How many calls each worker runs at once. The default is 1.
-            rate: How many deliveries each worker starts per second, evenly spaced. By default there is no limit.
+            rate: How many deliveries each worker starts per second, evenly spaced. By default there is no limit. On a
+                table with leases, a worker with a rate takes its rows about one second before it starts them.
             limited_by: A `Limit` or a list of them, which hold across all workers. One of them may have `per_key=True`,
                 and only one of the others a rate. By default there is none.
             within: How long a call may take. It is then cancelled, and fails with `trio.TooSlowError`. By default there
@@ -249,7 +259,8 @@ class App(Generic[S]):
             max_attempts: How many attempts a message gets before it becomes a dead letter. The default is 5.
             on_error: The response to an exception. The default is `Backoff()`, which retries after a growing delay.
             failures: Responses by the exception's class, which take precedence over `on_error`. By default there are
-                none.
+                none. The exceptions in an exception group are looked up one by one, and `on_error` decides if their
+                responses differ.
             on_undecodable: The response to a message that does not fit the job's type. The default is `DeadLetter()`.
             dead_letter: Where dead letters go: a name on the job's broker, or a publisher. The default is the table
                 `dead_<name>` in a database, and `<name>.dead` elsewhere.
@@ -264,7 +275,8 @@ class App(Generic[S]):
             breaker: A `Breaker` that stops the calls while a service that they need is down. By default there is none.
             lease: How long a delivery stays reserved without a renewal. It does not limit how long a handler runs. The
                 default is 30 seconds on a queue table. On Pub/Sub it is the ack deadline, which is 60 seconds by
-                default and can be 10 to 600 whole seconds.
+                default and can be 10 to 600 whole seconds. AMQP queues and tables without a `locked_until` column have
+                no leases, and refuse this option.
             stuck_after: How long a call or a stall may last before it is reported, or None for no report. Nothing is
                 cancelled. The default is 300 seconds.
             middleware: Async functions `(call_next, delivery)` that wrap the handler, outermost first. By default there
@@ -274,7 +286,8 @@ class App(Generic[S]):
             size: With this option, the handler takes a list of up to this many deliveries.
             wait: How long a batch waits to fill after its first delivery. The default is 0.01 seconds.
             isolate_failures: Whether the deliveries of a failed batch are handled again one by one, so that only those
-                that fail alone use an attempt. The default is False.
+                that fail alone use an attempt. The default is False. With this option, answer a service's rate limit by
+                returning `RetryAfter`, because raising would make one more call for every delivery.
 
         Returns:
             The decorator.
@@ -333,7 +346,8 @@ class App(Generic[S]):
             name: The schedule's name, which is the job's by default. A second schedule of a job needs its own.
             headers: The message's headers.
             priority: The message's priority.
-            overlap: With False, a tick is skipped while an earlier one is waiting, running or being retried.
+            overlap: With False, a tick is skipped while an earlier one is waiting, running or being retried. A message
+                that you publish yourself is not a tick, so it can still run beside one.
 
         Raises:
             TypeError: The message has the wrong type.
@@ -500,8 +514,11 @@ class App(Generic[S]):
         """Publish a job and wait for the broker to confirm it. Await the result, while the app is open.
 
         If the broker is reconnecting, the call waits for it, so use `trio.fail_after` or `asyncio.timeout` where that
-        must not take long. A handler in a thread calls this through `trio.from_thread.run` or `asyncio.run`, and
-        fails if it discards the result. To publish in a database transaction of your own, use `links.sql.insert`.
+        must not take long. To publish in a database transaction of your own, use `links.sql.insert`.
+
+        A handler in a thread calls this through `asyncio.run` or Django's `async_to_sync`, and fails if it discards the
+        result. `trio.from_thread.run(app.publish, job, message)` works too, but it cancels the handler once `within` or
+        the grace period has passed.
 
         Args:
             job: The job, which needs no handler in this app.
@@ -725,7 +742,8 @@ class App(Generic[S]):
         which must reach that database, and must commit.
 
         The queues of the app's jobs and their dead letters must be empty at first. What is left in them is deleted
-        once the app has stopped, even after a failure.
+        once the app has stopped, even after a failure. An inbox keeps its records. Django's flush between tests also
+        deletes what `insert` and `InboxTable.record` have written through Django's connections.
 
         Args:
             broker: A `SqlBroker` or a `MemoryBroker`. The default is a new `MemoryBroker`, and never the app's own.

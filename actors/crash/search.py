@@ -42,6 +42,9 @@ def crash_points() -> Generator[CrashPoint, None, None]:
     production, a crash in the last attempt earns an extra one, unless `isolate_crashes` is off. An `on_dead_letter`
     function has no points.
 
+    Tests and fakes have no points either. Code is taken for a fake if it is in a test module, or if the name of its
+    function, class or module begins with `Fake`, `Mock` or `Stub`.
+
     Yields:
         The value for `crash=` in one run.
 
