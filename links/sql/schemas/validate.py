@@ -28,6 +28,10 @@ from settlement.sql import AdvisoryLock
 
 CREATE_TABLE: Final = "create it first, for example with broker.create(table), `trio-settlement create` or ddl()"
 CREATE_OWN_TABLE: Final = "create it with `trio-settlement create` or a migration"
+_CREATE_INBOX: Final = (
+    "create it with broker.create(table), or in a migration with the InboxTable's to_sqlalchemy() or ddl(); "
+    "`trio-settlement create` makes it only for a handler that Inbox.tracked wraps"
+)
 """The remedy for a missing table of pauses or limits."""
 RENAME_JOB: Final = "give the job or its table another name"
 _MOVE: Final = "the statement that moves dead letters"
