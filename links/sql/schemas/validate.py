@@ -235,7 +235,7 @@ class Validator:
         """Check an inbox table. A key that takes two ids for equal would make it skip a new message."""
         catalog = self._catalog
         key = [*table.key.values()]
-        schema = (await self.describe(table.name, table.roles.values())).with_times(table.queue_table)
+        schema = (await self.describe(table.name, table.roles.values(), _CREATE_INBOX)).with_times(table.queue_table)
         self._refuse(
             f"there is no column {name!r} for the role {role}; {schema.listing}"
             for role, name in table.roles.items()

@@ -221,7 +221,7 @@ def test_bad_arguments_and_unsuitable_tables_write_nothing(shop):
             with pytest.raises(ValueError, match=r"nothing was recorded.*consumer"):
                 record(connection, consumer=value)
         for columns, problem in {
-            "": "no such table",
+            "": "no such table.*makes it only for a handler that Inbox.tracked wraps",
             f"c {text}, m {text}": "no unique key",
             f"c {text}, m {folding}, UNIQUE (c, m)": "different texts can count as equal",
         }.items():
