@@ -1,4 +1,4 @@
-"""A busy service is upgraded from version 0.4.0 and rolled back, one worker at a time, with a kill in each direction."""
+"""A busy service is upgraded from version 0.4.0 and rolled back, one worker at a time, with a kill each way."""
 # ruff: noqa: S608 -- the values in the statements are the test's own names and numbers
 
 import os

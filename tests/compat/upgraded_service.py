@@ -4,8 +4,8 @@ An order adds a shipment, and a shipment adds an entry to an ordered job. Each j
 environment has `DATABASE_URL`, and the worker's name in `WORKER`. With the argument `publish`, the worker also keeps up
 a backlog of orders, and records them in `placed`. With `create`, it creates the queues.
 
-SIGTERM drains the worker. After SIGUSR1, the next handler that has written prints its job and message, and sends SIGKILL
-to its own process from inside its transaction.
+SIGTERM drains the worker. After SIGUSR1, the next handler that has written prints its job and message, and sends
+SIGKILL to its own process from inside its transaction.
 """
 # ruff: noqa: S608 -- the values in the statements are the test's own names and numbers
 
@@ -32,7 +32,7 @@ must_die = trio.Event()
 
 
 def declare(name, **options):
-    """Return a job with a short lease, so that a killed worker's messages return soon. 0.4.0 needs a source for that."""
+    """Return a job with a short lease, so that a killed worker's messages return soon. 0.4.0 has no `lease=`."""
     return Job(name, int, source=broker.queue(Table.standard(name, **options), claim=Lease(3)))
 
 
