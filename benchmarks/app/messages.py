@@ -21,6 +21,13 @@ class Email:
 EMAIL: Final = Email(123_456, "customer@example.com", "Your order is on its way to you")
 
 
+@dataclass(frozen=True)
+class Stamped:
+    """A message that says when it was published."""
+
+    stamp: str
+
+
 def job_names(jobs: int) -> list[str]:
     """Return the names of this many jobs. Ours are also the names of their tables."""
     return [f"job_{number}" for number in range(jobs)]

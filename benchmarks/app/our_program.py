@@ -8,7 +8,7 @@ import random
 import threading
 import time
 from contextlib import ExitStack, redirect_stderr
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, TypeAlias
 import trio
 
 from actors import App, Job
-from benchmarks.app.messages import EMAIL, QUIET_JOB, Email, job_names
+from benchmarks.app.messages import EMAIL, QUIET_JOB, Email, Stamped, job_names
 from benchmarks.app.slots import open_record, recorded
 from benchmarks.sql import program
 from links.sql import SqlBroker
@@ -26,13 +26,6 @@ Kind: TypeAlias = Literal["plain", "fair", "ordered"]
 
 ORDERED_EVERY: Final = 5
 """With `some_ordered`, one in this many jobs is ordered."""
-
-
-@dataclass(frozen=True)
-class Stamped:
-    """A message that says when it was published."""
-
-    stamp: str
 
 
 QUIET: Final = Job(QUIET_JOB, Stamped)

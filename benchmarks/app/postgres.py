@@ -13,6 +13,7 @@ import psycopg
 
 from benchmarks.app import busy_jobs
 from benchmarks.app.backlog import WORK, Database, NewDatabase, rate, timing
+from benchmarks.app.oban import APP_BESIDE_OBAN, OBAN, oban_versions
 from benchmarks.app.programs import APP, PGQUEUER, PROCRASTINATE
 from benchmarks.postgres.rounds import postgresql
 from benchmarks.rounds import UNLIMITED, Comparison, Peer
@@ -56,6 +57,9 @@ def comparisons(*, quick: bool) -> Iterator[Comparison]:
         for runs_on in ("trio", "asyncio", "threads"):
             peer = Peer(f"app-{runs_on}", PGQUEUER.name, partial(side, PGQUEUER))
             yield compare(partial(side, APP, runs_on=runs_on), [peer])
+
+        peer = Peer("app-trio-oban", OBAN.name, partial(side, OBAN, debounce_interval=0))
+        yield compare(partial(side, APP_BESIDE_OBAN), [peer], versions={**versions, **oban_versions()})
 
         for case, configure_logging in (("app-trio-log-jobs", False), ("app-trio-log-jobs-logging", True)):
             peer = Peer(case, "no job log", partial(timing, new_database, APP, **backlog))

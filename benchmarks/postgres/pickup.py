@@ -1,4 +1,4 @@
-"""`postgres-pickup*`, `postgres-due`, `app-pickup`: how late handlers start, with default settings on every side."""
+"""`postgres-pickup*`, `postgres-due`, `app-pickup*`: how late handlers start, with default settings on every side."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Final
 import attrs
 
 from benchmarks.app.messages import QUIET_JOB
+from benchmarks.app.oban import APP_BESIDE_OBAN, OBAN, oban_versions
 from benchmarks.app.programs import APP
 from benchmarks.postgres.backlog import fill, finished
 from benchmarks.postgres.programs import GRAPHILE, PGQUEUER, PROCRASTINATE, graphile_versions
@@ -37,6 +38,12 @@ def comparisons(*, quick: bool) -> Iterator[Comparison]:
         app = attrs.evolve(APP, table=QUIET_JOB)
         peers = [Peer("app-pickup", PGQUEUER.name, partial(side, PGQUEUER))]
         yield Pickup(partial(side, app), peers, 3, budget=UNLIMITED, versions=server, figures={"app-pickup": "median"})
+
+        app = attrs.evolve(APP_BESIDE_OBAN, table=QUIET_JOB)
+        peers = [Peer("app-pickup-oban", OBAN.name, partial(side, OBAN))]
+        figures = {"app-pickup-oban": "median"}
+        versions = {**server, **oban_versions()}
+        yield Pickup(partial(side, app), peers, 3, budget=UNLIMITED, versions=versions, figures=figures)
 
         # The gaps exceed the delay, so that no other message wakes the worker while one is waiting.
         side = partial(_round, url=url, count=5 if quick else 18, gaps=(0.25, 0.45), delay=0.2)

@@ -1,0 +1,56 @@
+"""The two sides of the cases against Oban for Python. It needs Python 3.12, so they share a separate environment."""
+
+from __future__ import annotations
+
+import platform
+import subprocess
+import sys
+from contextlib import suppress
+from functools import cache, partial
+from pathlib import Path
+from typing import Final
+
+import attrs
+
+from benchmarks.app.programs import APP
+from benchmarks.sql.processes import Program
+from tests.servers import packages
+
+# Under `--against`, this folder is a symbolic link in a tree that has no locks.
+_LOCK: Final = Path(__file__).resolve().parents[2] / "locks" / "oban.txt"
+_CONDA_VERSION: Final = "3.13"
+"""The version that conda-forge supplies if the running Python is too old."""
+
+
+def _python() -> Path:
+    """Return an interpreter with the packages of `locks/oban.txt`. The first call installs it into the cache."""
+    is_new_enough = sys.version_info >= (3, 12)
+
+    def build(folder: Path) -> None:
+        base = sys.executable if is_new_enough else packages.conda("python", _CONDA_VERSION) / "bin" / "python"
+        packages.run([base, "-m", "venv", folder])
+        install = ["pip", "install", "--no-input", "--require-hashes", "--no-deps", "--requirement", _LOCK]
+        packages.run([folder / "bin" / "python", "-m", *install])
+
+    version = platform.python_version() if is_new_enough else _CONDA_VERSION
+    folder = packages.cached(f"oban-{version}-{packages.digest(_LOCK.read_text())}", build)
+    return Path(folder, "bin", "python")
+
+
+def _command(module: str) -> list[str]:
+    return [str(_python()), "-m", f"benchmarks.app.{module}"]
+
+
+OBAN: Final = Program("Oban", partial(_command, "oban_program"), "oban_jobs", "state <> 'completed'")
+APP_BESIDE_OBAN: Final = attrs.evolve(APP, command=partial(_command, "our_program"))
+"""Our app on Oban's interpreter."""
+
+
+@cache
+def oban_versions() -> dict[str, str]:
+    """Install Oban outside a round's time limit. Return the versions, or nothing if it is unavailable."""
+    script = "import importlib.metadata, platform; print(platform.python_version(), importlib.metadata.version('oban'))"
+    with suppress(packages.Unavailable):
+        output = subprocess.check_output([_python(), "-c", script], text=True)  # noqa: S603 -- constants
+        return dict(zip(("Python", "Oban"), output.split(), strict=True))
+    return {}
