@@ -22,18 +22,18 @@ from settlement import RetryAfter
 
 URL = os.environ["DATABASE_URL"]
 WORKER = os.environ["WORKER"]
-BACKLOG = 30
+BACKLOG = 15
 """The number of orders whose entries are still to be written."""
 RETRY_EVERY = 5
 
-broker = SqlBroker(URL, poll_interval=0.1)
+broker = SqlBroker(URL, poll_interval=0.2)
 app = App(broker, close_timeout=60)
 must_die = trio.Event()
 
 
 def declare(name, **options):
     """Return a job with a short lease, so that a killed worker's messages return soon. 0.4.0 has no `lease=`."""
-    return Job(name, int, source=broker.queue(Table.standard(name, **options), claim=Lease(3)))
+    return Job(name, int, source=broker.queue(Table.standard(name, **options), claim=Lease(2)))
 
 
 ORDERS = declare("orders")
@@ -43,7 +43,7 @@ ENTRIES = declare("entries", ordered=True)
 
 async def handle(job, delivery):
     number = delivery.message
-    await trio.sleep(0.02)  # leaves the CPU, and SQLite's lock, to the other processes
+    await trio.sleep(0.1)  # leaves the CPU, and SQLite's lock, to the other processes
     async with transaction(delivery) as connection:
         await connection.execute(f"INSERT INTO effects VALUES ('{job.name}', {number}, '{WORKER}')")
         if job is ORDERS:
@@ -71,7 +71,7 @@ async def publish():
             for number in range(last + 1, finished + BACKLOG + 1):
                 await connection.execute(f"INSERT INTO placed VALUES ({number})")
                 await insert(connection, ORDERS, number)
-        await trio.sleep(0.1)
+        await trio.sleep(0.25)
 
 
 async def main():
