@@ -37,6 +37,17 @@ class AmqpBroker(BaseBroker):
     which ends a start-up. With several URLs, all must refuse. Timeouts, lost connections and the broker's internal
     errors are retried.
 
+    A delivery's `attempt` is 1, plus the broker's count of failed deliveries, plus the count in `retry_header`. A
+    broker may not count the deliveries of a message that is not durable, so its retries use copies. A message whose
+    handler never started is *released*, which uses no attempt, and so is a job that a shutdown cancels. Other
+    cancelled handlers normally send no disposition. A job's due time is in the broker's own annotation, or in the
+    header `x-settlement-due`, as milliseconds since the Unix epoch.
+
+    The Rust library RustStream 0.7 can share a queue with this library. It reads either the broker's count or the retry
+    header, and never their sum. On Artemis, a durable or redelivered message that either library copies can therefore
+    get more than `max_attempts` calls. Create the dead-letter queue first, or RustStream makes Artemis create a topic
+    of that name.
+
     Args:
         url: `amqp://[user:password@]host[:port][/vhost]`, or `amqps://` for TLS. A sequence of URLs is tried in turn
             until one works.
@@ -58,7 +69,8 @@ class AmqpBroker(BaseBroker):
             plain publish. False marks nothing and does not warn. A copy of a durable AMQP message always stays durable.
         identity: A stable name for this broker and virtual host, recorded in `Stored` rows. Without one, rows are
             matched to their broker by URL. Set it if all hosts may change, or if equal URLs lead to different brokers.
-        retry_header: The application property that holds the attempt count of a retry copy.
+        retry_header: The application property that holds the attempt count of a retry copy. The default is
+            `x-ruststream-retry-count`.
         connect: An async function that returns a stream to the broker, such as a tunnel or `EmbeddedBroker.connect`. It
             replaces the TCP and TLS connection to the URL. An `OSError`, a timeout or a call that takes over 30
             seconds is a transient failure.
@@ -83,7 +95,34 @@ class AmqpBroker(BaseBroker):
         A worker takes precautions if a RabbitMQ queue has a length limit among its arguments. Without a dead-letter
         exchange, a paused worker keeps its messages, and retries that would fill more than half of the queue skip their
         delays, unless they are uncounted. Skipping needs `max_attempts` and `dead_letter`. A job that cannot skip
-        delays holds only 100 retries if the queue limits its bytes or takes fewer than about 2,000 messages.
+        delays holds only 100 retries if the queue limits its bytes or takes fewer than about 2,000 messages. Where
+        `Native` delays could make RabbitMQ stop serving the queue, the worker keeps the retries instead. A replay fills
+        only half of a queue that has a consumer, and stops as incomplete if no room appears. Under
+        `x-max-length-bytes`, the queue must usually be empty for a replay. A job prefetches at most half of
+        `x-max-length`.
+
+        On Artemis, the library takes these precautions if the user has the `manage` permission:
+
+        * It refuses to publish to a disabled queue.
+        * An app refuses to start if its dead-letter queue is disabled, or has `purge-on-no-consumers` and no consumer.
+          It also refuses a job whose name is an address with several queues of other names.
+        * An app warns of a queue that has a filter, has `purge-on-no-consumers` or is not durable. Pass that queue as
+          the job's `source` to accept this.
+        * A replay sends only what fits into a bounded queue, and stops if its copies do not arrive. A listing is
+          reported as incomplete if `redelivery-delay` or paging withholds messages.
+
+        While `activemq.management` fails, as on a full broker, the operator tools and the first publish to a queue fail
+        too, and retries wait in the worker. Artemis miscounts the deliveries of large messages, so those of 100,000
+        bytes or more are always retried with copies.
+
+        On any broker, a worker keeps a retry unsettled if the queue refuses its copy. Up to 1,000 messages or 80 MiB
+        wait in this way. When a job's worker stops or pauses, it replaces the retries that it holds with copies that
+        keep their due times and attempts. If a copy is not confirmed, the original returns to the queue, and can run
+        early.
+
+        On a quorum queue of RabbitMQ 4.3, a job asks for a longer consumer timeout if its `within` exceeds half of the
+        queue's `x-consumer-timeout`, or half of the default of 30 minutes. A job whose handlers keep losing their
+        messages to that timeout is reported as degraded.
 
         Args:
             name: The queue name. The address is `/queues/<name>` on RabbitMQ, and the name itself on other brokers.

@@ -50,6 +50,9 @@ class Metadata:
 
     Read them with `Metadata.of(delivery)`, and set them with `publisher.publish(body, metadata=Metadata(...))`.
 
+    `delivery.headers` has the application properties as text, and `message-id`, `reply-to`, `correlation-id`,
+    `content-type` and `partition-key`, which is the group-id.
+
     `delivery.headers` also shows `subject`, `content-encoding`, `priority`, `creation-time` and the `x-` annotations
     that are not lists or maps, unless an application property has the name. These are left out if you publish
     `delivery.headers` itself, and from dead letters on other transports. In a dictionary built from it they become

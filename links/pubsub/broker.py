@@ -32,6 +32,24 @@ class PubSubBroker(BaseBroker):
     gRPC needs asyncio, so all brokers of one `trio.run` share an asyncio loop: the enclosing trio-asyncio loop if there
     is one, otherwise one that the first broker opens. Without trio-asyncio (Python 3.14) that loop runs in a thread.
     While it is connected, a broker wraps `sys.unraisablehook`, so that asyncio does not discard a Ctrl-C.
+    So that process pools work, importing `links.pubsub` sets `GRPC_ENABLE_FORK_SUPPORT=0` unless that variable is set.
+
+    Under an `App`, these rules apply to a job:
+
+    * Unless the job has its own `source`, its subscription must be attached to the topic of the job's name. Otherwise
+      `create`, start-up, `check` and a replay refuse it, and change nothing. Start-up also refuses a push subscription,
+      and a dead-letter topic whose only possible subscription is detached or belongs to another topic. If a
+      dead-letter topic merely has no subscription, start-up warns, provided that it may list the subscriptions.
+    * If you have given the subscription another dead-letter topic, the app keeps that policy. That topic replaces
+      `<name>.dead`, unless you pass another `dead_letter`. The worker needs the permission
+      `pubsub.subscriptions.update` only if it has to change the policy.
+    * If the worker may not publish a dead letter, it asks for redeliveries until Pub/Sub moves the message itself. Such
+      a dead letter has no recorded cause.
+    * If the subscription has a retry policy, that sets the shortest delay of a retry.
+    * After a crash, the worker's messages return within `ack_deadline`.
+    * Each worker has a relay, which is reported as `<name>.wait (stored)`, and publishes the messages of the wait topic
+      to the job when they are due. The attributes `x-settlement-due` and `x-ruststream-retry-count` hold their due
+      times and attempts. A retry that cannot use the wait topic waits in the worker for at most `max_lease`.
 
     Args:
         project: The project ID, such as `my-project`. Use full resource names for topics and subscriptions in other
@@ -65,6 +83,14 @@ class PubSubBroker(BaseBroker):
         If the `Policy` has `max_attempts` (5 to 100) and `dead_letter` (a topic name), the source writes them to the
         subscription's dead-letter policy at start-up. Otherwise it reads and follows the existing dead-letter policy.
         As the source of a `Job`, it counts attempts in the process instead, and keeps an operator's policy.
+
+        If the subscription has exactly-once delivery, a handler starts only after Pub/Sub has confirmed its lease, and
+        the ledger counts only confirmed acknowledgements. Pub/Sub then refuses an acknowledgement that arrives after
+        the lease has run out, so the message is handled again. On other subscriptions, that happens only if another
+        worker has received the message meanwhile.
+
+        Start-up waits only about half a second for Pub/Sub to refuse the subscription's stream. A later refusal makes
+        the subscription degraded instead of failing its start-up.
 
         Args:
             name: The subscription ID, or `projects/PROJECT/subscriptions/NAME`. The subscription must exist unless
