@@ -1,1 +1,7 @@
-"""What the claim strategies share: polling, dead letters, custom SQL and the handlers' transactions."""
+"""What the claim strategies share: polling, dead letters, custom SQL and the handlers' transactions.
+
+* `polling.PollSchedule` decides when a link polls.
+* `claims.ClaimSearch` finds the row that has made a claim fail.
+* `set_aside.SetAside` decides when a row that has failed is tried again. The runtime itself repeats the settlement of a
+  leased row.
+"""
