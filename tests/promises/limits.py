@@ -19,23 +19,27 @@ class Limit:
 ENDS_WITH_ITS_PROCESS = Limit(("memory",), "The in-memory broker does not survive a crash.")
 COUNTS_NO_CRASHES = Limit(
     ("rabbitmq 4.2 classic",),
-    "Before RabbitMQ 4.3, classic queues count no deliveries, so the crashes continue.",
+    "Before RabbitMQ 4.3, classic queues count no deliveries, so a job that kills its process keeps coming back.",
 )
 MISSES_CRASHES = Limit(
-    ("artemis",), "Artemis misses some crashes, so the process's other queues can get healthy dead letters."
+    ("artemis",),
+    "Artemis does not count every crash, so healthy jobs from the same process's other queues can become dead letters.",
 )
-COUNTS_DEPLOYS = Limit(("pubsub",), "Pub/Sub counts deploys and crashes alike, and dead-letters a job after 25.")
+COUNTS_DEPLOYS = Limit(
+    ("pubsub",),
+    "Pub/Sub counts deploys and crashes alike, and by default dead-letters a job that 25 of them have interrupted.",
+)
 HAS_NO_ORDER = Limit(
     ("memory", "rabbitmq *", "artemis"),
     "On AMQP and in memory, later messages overtake a retry, so `ordered=True` is refused.",
 )
 CANNOT_DELAY = Limit(
     ("rabbitmq 4.2 *", "rabbitmq * classic"),
-    "On RabbitMQ, only 4.3's quorum queues can delay. Elsewhere `delay=` is refused, and 1,000 waiting retries hold up "
-    "their job.",
+    "On RabbitMQ, only 4.3's quorum queues can delay a message. Other queues refuse `delay=`, and 1,000 waiting "
+    "retries hold up the job's other messages.",
 )
 FORGETS_ORDERED_RETRIES = Limit(
-    ("pubsub",), "On Pub/Sub, a deploy forgets the delay and the attempts of an ordered job's retry."
+    ("pubsub",), "On Pub/Sub, a deploy resets the delay and the attempts of an ordered job's retry."
 )
 LIMITS = (
     ENDS_WITH_ITS_PROCESS,
