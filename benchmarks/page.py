@@ -68,9 +68,12 @@ SECTIONS: Final = {
 """A case belongs to the first section whose pattern matches the start of its name."""
 
 LIMITS_IN_BRIEF: Final = """\
-Three workers use {used}% of a `Limit`, or {keys_used}% with `per_key`; pgqueuer uses {theirs}%.
-Including the server, they need {limit_cpu} and {keys_cpu} times its CPU time. With 10,000 keys and 10 ms handlers,
-fair jobs reach {fair} of a plain job's rate, and ordered jobs {ordered}."""
+Three workers that share a `Limit` of ten calls keep {used}% of it in use, or {keys_used}% with `per_key`.
+pgqueuer keeps {theirs}% in use. Including the server, ours needs {limit_cpu} times pgqueuer's CPU time,
+or {keys_cpu} times with `per_key`.
+
+With 10,000 keys and 10 ms handlers, jobs with `fair=True` run at {fair} of the rate of plain jobs,
+and jobs with `ordered=True` at {ordered}."""
 """What the manual says about the section `limits`, whose tables are in diagnostics.md."""
 SETS_IN_BRIEF: Final = """\
 With 10 ms handlers, job sets of 10 members run at {} of the rate of plain jobs, and sets of 10,000 at {}.

@@ -19,6 +19,7 @@ from links.sql.connections.submissions import Call, Submission
 from links.sql.connections.transaction_pool import TransactionPool, self_deadlock
 from links.sql.consuming.look_ahead import LookAhead
 from links.sql.consuming.merged_poll import MergedPoll
+from links.sql.consuming.outages import wait_until
 from links.sql.consuming.polling import PollSchedule
 from links.sql.consuming.store import QueueStore
 from links.sql.dialect import Dialect
@@ -244,15 +245,15 @@ class Database:
                 problems.withdraw(doing, reporter)
 
     async def until_answering(self) -> bool:
-        """Wait until the database answers a query on a shared connection. Return False if the query fails instead.
+        """Wait until the database answers a query on a shared connection, and return whether it did.
 
-        Cancellation: no effect.
+        The caller keeps half of the time that is left until its deadline. Cancellation: no effect.
         """
-        try:
+        end = wait_until(trio.current_time(), trio.current_effective_deadline())
+        with trio.move_on_at(end), suppress(LinkError):
             await self.call(_ping, "waiting for the database")
-        except LinkError:
-            return False
-        return True
+            return True
+        return False
 
     def probe(self) -> None:
         """Ping the database in the background. Otherwise an idle broker would not notice an outage, or ever give up."""

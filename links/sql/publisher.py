@@ -66,6 +66,10 @@ def accepts_broker(constructor: F) -> F:
 class SqlPublisher(SchedulingPublisher):
     """A publisher for one table, or one group in it. Get one from `SqlBroker.publisher`.
 
+    Concurrent calls of `publish` and `publish_unique` share round trips. On PostgreSQL, so do those of `publish_once`,
+    `cancel` and `replace`. The methods for unique keys share none in a FIFO table, and nor does a `replace` that moves
+    its message to the end of an ordered key.
+
     Applications use `publish`, `publish_many`, `send`, `publish_once`, `publish_unique`, `replace` and `cancel`. The
     other methods are for the runtime.
     """

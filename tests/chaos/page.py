@@ -25,8 +25,8 @@ EMULATOR = "pubsub-emulator"
 _BLOCK = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end generated -->)", re.DOTALL)
 _FIGURES = ("Messages", "Lost", "Duplicates", "Healthy dead-lettered", "Seconds to recover")
 _EXERCISED = {
-    "uncounted": "uncounted delays",
-    "uncounted_on_last_attempt": "such delays on a last attempt",
+    "uncounted": "retries that used no attempt",
+    "uncounted_on_last_attempt": "such retries on a last attempt",
     "in_failed_batches": "deliveries in failed batches",
     "bad_dead_lettered": "bad messages that were dead-lettered",
     "calls_in_outage": "calls to a service that was down",

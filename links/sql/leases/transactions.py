@@ -10,8 +10,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias, cast
 
-import trio
-
 from links.abc import Received, Settlement, Verdict, log, log_fields
 from links.errors import OperationFailed, RolledBack
 from links.sql.connections.transaction_pool import PooledTransaction, TransactionPool
@@ -30,7 +28,7 @@ from links.sql.consuming.handler_transactions import (
     verdict_for,
 )
 from links.sql.consuming.link import LinkContext
-from links.sql.consuming.outages import FORGIVEN, Losses, wait_until
+from links.sql.consuming.outages import FORGIVEN, Losses
 from links.sql.consuming.set_aside import SetAside
 from links.sql.consuming.settle_deadline import SettleDeadline
 from links.sql.leases.rows import LeasedRow, LeasedRows, State
@@ -42,7 +40,7 @@ from settlement.delivery import Delivery
 from settlement.sql import Finish
 
 UntilAnswering: TypeAlias = Callable[[], Awaitable[bool]]
-"""Waits through an outage until the database answers, and returns False if it will not."""
+"""Waits through an outage until the database answers, and returns False if it gives up."""
 _CLOSED = "the link was closed before the handler transaction reached COMMIT"
 
 
@@ -122,10 +120,7 @@ class LeaseTransactions:
                 raise
             failure = error
 
-        is_back = False
-        with trio.move_on_at(wait_until(trio.current_time(), trio.current_effective_deadline())):
-            is_back = await self._until_answering()
-        if not is_back:
+        if not await self._until_answering():
             raise failure
         return await current.enter()
 
