@@ -11,7 +11,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 import trio
 
 from links.abc import Broker, ConnectionState, log
-from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed
+from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, OperationFailed
 from links.runtime import CHECKING, PROBLEMS, Problems, connection_of
 from links.set_store import SetStore
 from links.sql.connections.shared import Connections
@@ -19,6 +19,7 @@ from links.sql.connections.submissions import Call, Submission
 from links.sql.connections.transaction_pool import TransactionPool, self_deadlock
 from links.sql.consuming.look_ahead import LookAhead
 from links.sql.consuming.merged_poll import MergedPoll
+from links.sql.consuming.outages import wait_until
 from links.sql.consuming.polling import PollSchedule
 from links.sql.consuming.store import QueueStore
 from links.sql.dialect import Dialect
@@ -242,6 +243,17 @@ class Database:
         finally:
             if problems is not None and reported:
                 problems.withdraw(doing, reporter)
+
+    async def until_answering(self) -> bool:
+        """Wait until the database answers a query on a shared connection, and return whether it did.
+
+        The caller keeps half of the time that is left until its deadline. Cancellation: no effect.
+        """
+        end = wait_until(trio.current_time(), trio.current_effective_deadline())
+        with trio.move_on_at(end), suppress(LinkError):
+            await self.call(_ping, "waiting for the database")
+            return True
+        return False
 
     def probe(self) -> None:
         """Ping the database in the background. Otherwise an idle broker would not notice an outage, or ever give up."""
