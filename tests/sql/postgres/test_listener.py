@@ -264,9 +264,9 @@ async def test_a_publish_is_confirmed_and_announced_although_the_notification_be
     with psycopg.connect(database, autocommit=True) as other:
         other.execute("SELECT pg_advisory_lock(1)")
         async with (producer := SqlBroker(database)).connect(), notified(database, "jobs", 1) as payloads:
-            await producer.publisher(tables.table()).publish(b"a")
+            row_id = await producer.publisher(tables.table()).publish(b"a", return_id=True)
     assert payloads == [""]
-    assert [row["payload"] for row in tables.rows()] == [b"a"]
+    assert [(str(row["id"]), row["payload"]) for row in tables.rows()] == [(row_id, b"a")]
 
 
 async def test_a_terminated_listener_reconnects_and_triggers_a_poll(
