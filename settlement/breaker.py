@@ -61,6 +61,9 @@ class Breaker:
     endpoint makes such a run, even with `serial_by`, so give each service its own job and breaker. RabbitMQ 4.3
     delivers due retries first, which can keep the breaker from getting past a run of dozens.
 
+    If the service fails again while the only waiting message is one that has failed in the previous outage, the breaker
+    blames that message, which can then become a dead letter.
+
     Subscriptions that are given the same object, in one `trio.run`, open and close together. Give durations in seconds
     or as a `timedelta`.
 

@@ -113,16 +113,19 @@ class AmqpBroker(BaseBroker):
 
         While `activemq.management` fails, as on a full broker, the operator tools and the first publish to a queue fail
         too, and retries wait in the worker. Artemis miscounts the deliveries of large messages, so those of 100,000
-        bytes or more are always retried with copies.
+        bytes or more are always retried with copies. If you lower the broker's `amqpMinLargeMessageSize`, it miscounts
+        smaller messages too, so pass `count="copies"`. The library can then no longer find a job that crashes workers.
 
         On any broker, a worker keeps a retry unsettled if the queue refuses its copy. Up to 1,000 messages or 80 MiB
         wait in this way. When a job's worker stops or pauses, it replaces the retries that it holds with copies that
         keep their due times and attempts. If a copy is not confirmed, the original returns to the queue, and can run
-        early.
+        early. If a retry copy or a dead letter would exceed the broker's size limit, the original returns to its queue,
+        with a warning.
 
         On a quorum queue of RabbitMQ 4.3, a job asks for a longer consumer timeout if its `within` exceeds half of the
         queue's `x-consumer-timeout`, or half of the default of 30 minutes. A job whose handlers keep losing their
-        messages to that timeout is reported as degraded.
+        messages to that timeout is reported as degraded. RabbitMQ ignores an acknowledgement that arrives just after
+        the timeout, although the ledger counts it.
 
         Args:
             name: The queue name. The address is `/queues/<name>` on RabbitMQ, and the name itself on other brokers.
@@ -135,6 +138,8 @@ class AmqpBroker(BaseBroker):
                 concurrency, multiplied by its batch size. `Hold` adds its `max_held`. For a job on RabbitMQ, the
                 default also grows with the handlers' rate, and a surplus is returned without using attempts. It
                 requests up to 80 messages per round trip, so a sudden run of messages above 1 MiB can exceed 80 MiB.
+                It does not grow on quorum queues before 4.3, or on queues with `x-expires`, `x-max-length-bytes`, or a
+                length limit without `reject-publish`.
             count: How attempts are counted. "broker" uses the broker's delivery count if there is one. Pass "copies" if
                 the broker reports a count but never increments it; under a retry limit, `Retry` then publishes a retry
                 copy.

@@ -133,6 +133,9 @@ class Table(Generic[R]):
     have over 500 such rows. A nullable `priority` or `retry_after` is left out of the claim order, unless the
     definition fills the column, as with `defaults`. Times are rounded up to their column's precision.
 
+    If the `locked_until` column cannot store microseconds, two leases of a row can look alike. The definition must then
+    name an `attempt` column, by which the library tells them apart.
+
     In row mode, `Delivery.body` is the row as a JSON object, with times in ISO 8601 and other non-JSON values as
     strings. A body that you publish has the same form.
 

@@ -210,3 +210,11 @@ def test_a_limit_raises_no_alert_but_the_backlog_alert_names_one_that_holds_its_
 )
 def test_a_high_figure_on_one_worker_is_enough(alert, metric, healthy, tmp_path):
     assert_alerts(tmp_path, [[healthy] * 5, [changed(healthy, {metric + ORDERS: 20_000})] * 5], alert)
+
+
+def test_drops_raise_no_alert_once_they_are_removed_from_the_rule(healthy, tmp_path, monkeypatch):
+    dropping = changed(healthy, {'deliveries_total{status="dropped",subscription="orders"}': 1})
+    history = [[healthy] * 5 + [dropping] * 5]
+    assert_alerts(tmp_path, history, "MessagesGivenUp")
+    monkeypatch.setattr(f"{__name__}.RULES", RULES.replace("|dropped", ""))
+    assert_alerts(tmp_path, history)

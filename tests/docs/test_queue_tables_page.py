@@ -1,19 +1,20 @@
 """The examples of docs/queue-tables.md and docs/queue-table-reference.md."""
 
+import re
 import sqlite3
 from contextlib import closing
 
 import pytest
 
-from actors import Subscription, open_runtime
+from actors import App, Job, Subscription, open_runtime
 from links.errors import LinkRefused
 from links.sql import AdvisoryLock, SqlBroker, Table
-from settlement import Policy, Retry
+from settlement import DeadLetter, Policy, Retry
 from settlement.sql import Finish, MoveToTable
 from tests.support.manual_pages import Page, statements
 from tests.support.outbox_fixtures import BOTH, answering, made
 from tests.support.sql_links import attached, settlement_for
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 FIRST_STEPS, PAGE = Page("queue-tables"), Page("queue-table-reference")
 DIED_AT = {
@@ -127,3 +128,18 @@ async def test_row_class_is_filled_by_column_name(connection, broker):
     with pytest.raises(LinkRefused, match="no column 'customer' for the required field of that name in Invoice"):
         async with broker.connect(), attached(queue):
             pass
+
+
+@pytest.mark.sqlite
+async def test_another_job_handles_the_dead_letters(tmp_path):
+    broker = SqlBroker(tmp_path / "shop.db")
+    [source] = re.findall(r"`source=(broker.queue\(Table.*?)`", PAGE.text)
+    orders = Job("orders", str)
+    failed = Job("failed", str, source=eval(source, {"broker": broker, "Table": Table}))  # noqa: S307 -- our own page
+    app = App(broker)
+    app.handle(orders)(lambda _: DeadLetter())
+    app.handle(failed, isolate_crashes=False)(lambda _: None)
+
+    async with app.open(create=True) as runtime:
+        await app.publish(orders, "lamp")
+        await runtime.wait_for("failed", acked=1, within=PATIENCE)

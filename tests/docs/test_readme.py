@@ -28,6 +28,6 @@ def test_a_user_module_named_links_hides_the_library(user_file: str, found: bool
     assert ("No module named 'links.memory'" in ran.stderr) is not found
 
 
-@pytest.mark.parametrize("command", sorted(set(re.findall(r"(?:examples|tests|benchmarks)/[a-z]+(?:\.py)?", README))))
+@pytest.mark.parametrize("command", sorted(set(re.findall(r"(?:examples|tests|benchmarks)/[a-z]+(?:\.\w+)?", README))))
 def test_the_commands_in_the_readme_exist(command: str) -> None:
     assert (ROOT / command).exists()

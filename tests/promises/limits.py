@@ -23,11 +23,13 @@ COUNTS_NO_CRASHES = Limit(
 )
 MISSES_CRASHES = Limit(
     ("artemis",),
-    "Artemis does not count every crash, so healthy jobs from the same process's other queues can become dead letters.",
+    "Artemis does not count every crash, so a job can kill its worker more often than `max_attempts` allows. The "
+    "worker's jobs from other queues can use up their attempts in those crashes, and become dead letters. Give such a "
+    "job [its own workers](deploying.md#scaling-out).",
 )
 COUNTS_DEPLOYS = Limit(
     ("pubsub",),
-    "Pub/Sub counts deploys and crashes alike, and by default dead-letters a job that 25 of them have interrupted.",
+    "Pub/Sub counts deploys and crashes alike. By default, it dead-letters a job that they have interrupted 25 times.",
 )
 HAS_NO_ORDER = Limit(
     ("memory", "rabbitmq *", "artemis"),
@@ -35,8 +37,8 @@ HAS_NO_ORDER = Limit(
 )
 CANNOT_DELAY = Limit(
     ("rabbitmq 4.2 *", "rabbitmq * classic"),
-    "On RabbitMQ, only 4.3's quorum queues can delay a message. Other queues refuse `delay=`, and 1,000 waiting "
-    "retries hold up the job's other messages.",
+    "On RabbitMQ, only 4.3's quorum queues can delay a message. Other queues refuse `delay=`, and their retries wait "
+    "in the worker. Once 1,000 retries of a job wait there, its other messages must wait too.",
 )
 FORGETS_ORDERED_RETRIES = Limit(
     ("pubsub",), "On Pub/Sub, a deploy resets the delay and the attempts of an ordered job's retry."

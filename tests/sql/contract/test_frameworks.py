@@ -255,3 +255,19 @@ async def test_tables_of_other_frameworks(backend, recipe, options, caplog):
             assert await settle(link, [received], Delay(delay, count=False)) == [None]
     assert sorted(backend.run(f"SELECT attempts FROM {quote}{table.name}{quote}")) == [(0,), (2,)]
     assert "but a row has" not in caplog.text
+
+
+@cases("recipe", ("sqlite lease", "LARAVEL"))
+async def test_a_job_takes_only_the_queue_that_has_its_name(backend, recipe):
+    types = {"id": "integer PRIMARY KEY AUTOINCREMENT NOT NULL", "tiny": "smallint", "unix": "integer"}
+    run_script(backend, SCHEMAS[recipe].format(**types))
+    for queue in ("default", "reports"):
+        backend.run(f"INSERT INTO jobs VALUES (NULL, '{queue}', '{{}}', 0, NULL, 1600000000, 1600000000)")
+    app = App(SqlBroker(url_of(backend)))
+
+    @app.handle(Job("reports", dict, table=getattr(recipes(), recipe)))
+    async def handle(delivery): ...
+
+    async with app.open() as runtime:
+        await runtime.wait_for("reports", acked=1, within=PATIENCE)
+    assert backend.run("SELECT queue, attempts FROM jobs") == [("default", 0)]
