@@ -105,6 +105,9 @@ class AlreadySettled(SettlementError):
 class NotApplied(SettlementError):
     """The settlement was not applied, so the delivery is still unsettled.
 
+    The runtime tries again, unless `uncertain` is set and the plan has `after` steps. It then runs those steps, because
+    the original message may be gone, calls `Link.forget`, and counts the delivery as *unknown*.
+
     Attributes:
         frees_slot: Set by a link if the cause lies in this message and holding it costs nothing. While the settlement
             is retried, the delivery then does not count towards the subscription's limit.

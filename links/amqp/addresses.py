@@ -182,6 +182,8 @@ class RoutedExchange(Address):
 class Raw(Address):
     """An address that is sent to the broker unchanged, such as RabbitMQ's `/exchanges/<exchange>/<key>`.
 
+    On RabbitMQ, do not give a bare name, because versions before 4.3 create a queue of that name.
+
     Raises:
         ValueError: If `name` is empty, contains NUL or is not valid Unicode.
 

@@ -43,6 +43,12 @@ class AmqpBroker(BaseBroker):
     cancelled handlers normally send no disposition. A job's due time is in the broker's own annotation, or in the
     header `x-settlement-due`, as milliseconds since the Unix epoch.
 
+    On RabbitMQ, a publish with an invalid message or a refused address can make other publishes at that moment raise
+    `LinkBroken`, although they may have succeeded. If a dead-letter queue's `x-delayed-retry-type` is `all` or
+    `returned`, its messages stay hidden for a while after they have been listed. On ActiveMQ Classic, each connection
+    needs a different `container_id`. If Azure Service Bus ends a message's lock early, the message can return although
+    the ledger has counted it as acknowledged.
+
     The Rust library RustStream 0.7 can share a queue with this library. It reads either the broker's count or the retry
     header, and never their sum. On Artemis, a durable or redelivered message that either library copies can therefore
     get more than `max_attempts` calls. Create the dead-letter queue first, or RustStream makes Artemis create a topic
@@ -121,6 +127,16 @@ class AmqpBroker(BaseBroker):
         keep their due times and attempts. If a copy is not confirmed, the original returns to the queue, and can run
         early. If a retry copy or a dead letter would exceed the broker's size limit, the original returns to its queue,
         with a warning.
+
+        If an app chooses `Hold` for a job, it shortens delays to 10 minutes in two cases: on a broker that the library
+        is not tested with, and on a quorum queue of RabbitMQ 4.3 that discards messages when it is full.
+
+        On RabbitMQ, a worker that stops returns the messages that it has fetched ahead, which can reorder them. At a
+        concurrency of 1 it restores their order, unless the network is too slow for that to finish during the shutdown.
+
+        A message's wait for the handler's `rate` counts towards the broker's consumer timeout, after which the message
+        is redelivered. Keep that timeout above `2 * longest + 1 / rate` seconds, where `longest` is the longest handler
+        call or `Hold` delay.
 
         On a quorum queue of RabbitMQ 4.3, a job asks for a longer consumer timeout if its `within` exceeds half of the
         queue's `x-consumer-timeout`, or half of the default of 30 minutes. A job whose handlers keep losing their

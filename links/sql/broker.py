@@ -105,11 +105,20 @@ class SqlBroker(Broker):
     Galera node that is not ready counts as read-only. On MySQL and MariaDB, the broker obeys `read_only=ON` even with
     an administrator's account, which adds checks to each transaction. Logs and errors omit the password.
 
+    For a failover on PostgreSQL, list the hosts in the URL rather than in a service file, where a host that does not
+    answer is not skipped. If the worker's user owns a PostgreSQL table, the worker runs `ANALYZE` when a burst of jobs
+    arrives. Otherwise the burst can be slow until autovacuum has analyzed the table.
+
+    By default, a worker does not listen for PostgreSQL's notifications if the server, the role or the database allows
+    fewer than 50 connections, or has less than a fifth of them free.
+
     Some proxies restrict the broker. It cannot end a lost connection's session through PgBouncer, Pgpool-II or
     ProxySQL. It cannot stop a cancelled statement through ProxySQL either, so it closes the connection, and the
     statement may run on. A PostgreSQL proxy that invents process ids counts as a pooler, for which `AdvisoryLock` needs
     `direct_url`. If one address leads to several servers at once, a slow statement can be mistaken for a silent
     connection.
+
+    If a SQLite database's files are removed, the connection closes and further writes fail.
 
     While Django's tests use a copy of a database, a broker for the original raises `LinkRefused`. See `from_django`.
 
@@ -388,6 +397,10 @@ class SqlBroker(Broker):
           `SELECT pg_advisory_unlock(hashtext(:key))`, and do not let `"lock"` wait. If `"unlock"` fails or the claim is
           cancelled, the connection is closed, so a lock that outlives its session needs an expiry of its own.
 
+        Custom `"retry"` and `"retry_after"` statements do not run for failures that a `Breaker` attributes to an
+        outage. With either statement, a lost connection during a handler transaction uses an attempt, which it normally
+        does not.
+
         The result of a custom claim is verified in the same transaction. A claim is rolled back if it returns too many
         ids, or leases a row that is already in flight. A skipped row or a failed settlement makes the subscription
         degraded. In row mode, the row that `"fetch"` returns is the message.
@@ -396,6 +409,13 @@ class SqlBroker(Broker):
         MariaDB, it is a `GET_LOCK` named `database.key`, or that name's SHA-256 hash if the server would not accept the
         name. Another program that holds such a lock keeps the rows with that key waiting. Under a row lock or an
         advisory lock, a batch is claimed on one connection and settled with one commit.
+
+        With row locks and `isolate_failures`, keep a batch's `size` at 100 or less, or other workers can repeat much of
+        it.
+
+        A worker normally serves all its queue tables with one commit. A table with triggers or foreign keys needs
+        commits of its own. On MySQL and MariaDB, so does an ordered table, or one with unique keys. Each claim lists
+        the rows in flight, so more processes are faster than a concurrency above about 500.
 
         If triggers make updates slow, lengthen the lease. It must be long enough to settle 250 rows, and twice as long
         as it takes to renew all rows in flight. After a claim has reached the server's statement timeout, fewer rows

@@ -382,6 +382,9 @@ def insert(
     Columns that you do not pass get their values from `Table.defaults`, or else from the database. If `attempt` or
     `retry_after` is NOT NULL and has neither, it is set to 1 or the current time.
 
+    mysqlclient, psycopg2 and Django's PostgreSQL backend enlarge what they send. With them, a message below the
+    database's size limit can make the server close your connection. On PostgreSQL, that starts at 512 MiB.
+
     With SQLAlchemy, the table is found through the session's `binds` and the connection's `schema_translate_map`.
 
     On MySQL and MariaDB, `sql_mode` must be strict, so that values are not silently truncated, and an id of 0 needs

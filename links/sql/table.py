@@ -133,6 +133,20 @@ class Table(Generic[R]):
     have over 500 such rows. A nullable `priority` or `retry_after` is left out of the claim order, unless the
     definition fills the column, as with `defaults`. Times are rounded up to their column's precision.
 
+    If `times` is a named zone such as `"Europe/Berlin"`, a job in the hour that repeats when daylight saving time ends
+    can be an hour late, but never early. MySQL and MariaDB need their time zone tables for such a zone.
+
+    In a FIFO group, rows that are due earlier overtake a row that waits for a delayed retry. To make the group wait
+    instead, declare the `retry_after` column nullable, and do not list it in `defaults`. Its default in the database
+    can stay. Rows are then sorted only by priority and id. Ignore the warning about that column at start-up, and create
+    the index that `trio-settlement check` prints, if any.
+
+    If many keys of an ordered table wait behind delayed messages, an idle worker can use about 5% of a core, and take
+    20 seconds to notice that such a key is ready.
+
+    On SQLite, a table with both triggers and an `ON CONFLICT REPLACE` constraint is refused, because a write could
+    delete another row.
+
     If the `locked_until` column cannot store microseconds, two leases of a row can look alike. The definition must then
     name an `attempt` column, by which the library tells them apart.
 

@@ -112,6 +112,8 @@ async def transaction(delivery: Delivery[Any] | Sequence[Delivery[Any]]) -> Asyn
     * On MySQL and MariaDB, session state that a trigger or stored function leaves can reach later deliveries. A
       heartbeat resets `ROW_COUNT()`, so read that straight after its statement.
 
+    On MySQL and MariaDB, do not call `RELEASE_ALL_LOCKS()`, because the library can hold named locks on the connection.
+
     On MySQL and MariaDB, a cancellation that stops a statement must leave the block, and a statement that cannot be
     stopped within 2 seconds costs the connection. On SQLite, cancelling a statement that writes rolls back all blocks.
 

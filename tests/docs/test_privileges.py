@@ -80,7 +80,7 @@ TASKS = {
     "Publish": publish,
     "Consume": consume,
     "Count and list": read,
-    "Hasten and delete jobs": hasten_and_delete,
+    "Run jobs early, or delete them": hasten_and_delete,
     "Replay dead letters": replay,
     "Delete dead letters": delete,
 }

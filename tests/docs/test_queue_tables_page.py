@@ -6,13 +6,13 @@ from contextlib import closing
 
 import pytest
 
-from actors import App, Job, Subscription, open_runtime
+from actors import App, Job
 from links.errors import LinkRefused
 from links.sql import AdvisoryLock, SqlBroker, Table
 from settlement import DeadLetter, Policy, Retry
 from settlement.sql import Finish, MoveToTable
 from tests.support.manual_pages import Page, statements
-from tests.support.outbox_fixtures import BOTH, answering, made
+from tests.support.outbox_fixtures import BOTH, made
 from tests.support.sql_links import attached, settlement_for
 from tests.support.waiting import PATIENCE, until
 
@@ -95,8 +95,13 @@ async def test_dead_at_keeps_a_dead_letter_in_place(connection, broker):
     names = PAGE.load()
     connection.executescript(names["SALES"].ddl("sqlite"))
     connection.execute("INSERT INTO sales DEFAULT VALUES")
-    subscription = Subscription(broker.queue(names["SALES"]), answering(Retry()), policy=names["IN_PLACE"])
-    async with open_runtime(subscription) as runtime:
+    app = App(broker)
+
+    @app.handle(Job("sales", dict, table=names["SALES"]), max_attempts=1)
+    async def fail(delivery):
+        return Retry()
+
+    async with app.open() as runtime:
         await until(lambda: runtime.ledger("sales").dead_lettered == 1)
     assert connection.execute("SELECT id, failed_at > 0 FROM sales").fetchall() == [(1, 1)]
 
