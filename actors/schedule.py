@@ -147,10 +147,11 @@ class Schedule:
 
 def doubt_about(schedule: Schedule) -> str | None:
     """Internal. Return a warning if a schedule's cron expression probably does not say what was meant."""
-    times = schedule._times  # noqa: SLF001 -- the same module
+    times = schedule._times  # noqa: SLF001 # pyright: ignore[reportPrivateUsage] -- the same module
     if not isinstance(times, Cron) or times.doubt is None:
         return None
-    return f"the cron expression {schedule._when!r} {times.doubt}"  # noqa: SLF001 -- the same module
+    expression = schedule._when  # noqa: SLF001 # pyright: ignore[reportPrivateUsage] -- the same module
+    return f"the cron expression {expression!r} {times.doubt}"
 
 
 def tick_key(name: str, tick: datetime) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 import attrs
 
@@ -21,7 +21,7 @@ def limits_of(job: str, limited_by: object) -> tuple[Limit, ...]:
         return ()
     given: tuple[Any, ...] = (limited_by,)
     if isinstance(limited_by, Iterable) and not isinstance(limited_by, str):
-        given = tuple(limited_by)  # pyright: ignore[reportUnknownArgumentType] -- each item is checked
+        given = tuple(cast("Iterable[object]", limited_by))
     for each in given:
         if not isinstance(each, Limit):
             raise TypeError(f"job {job!r}: limited_by must be a Limit(…) or a list of them, but has {each!r}")

@@ -91,7 +91,8 @@ class Run:
         Like a crash, the retry uses an attempt and rolls back the handler's transaction.
         """
         is_batch = not isinstance(argument, Delivery)
-        deliveries = [self._as_redelivered(job, each) for each in (argument if is_batch else [argument])]
+        given: Any = argument if is_batch else [argument]
+        deliveries = [self._as_redelivered(job, each) for each in given]
         call = HandlerCall(self.recording, job, [each.id for each in deliveries])
         self.recording.calls.append(call)
         token = CURRENT_CALL.set(call)

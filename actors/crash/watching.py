@@ -130,7 +130,7 @@ def _has_no_effect(function: Any) -> bool:
         return bool(function.__name__ == "<genexpr>")
     if type(function) is type and (issubclass(function, BaseException) or function in _OUTCOMES):
         return True
-    if type(function) in (type, BuiltinFunctionType):
+    if type(function) in (type, BuiltinFunctionType):  # pyright: ignore[reportUnknownArgumentType] -- any class
         return function.__module__ == "builtins" and function.__name__ not in _BUILT_INS_WITH_EFFECTS
     return False
 

@@ -259,7 +259,8 @@ class _StandIn:
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return type(self._shared.connection)
+        connection: object = self._shared.connection
+        return type(connection)
 
     def __getattr__(self, name: str) -> Any:
         shared = self._shared

@@ -225,8 +225,8 @@ class MemoryStore:
 
     def add_sent(self, outgoing: OutgoingMessage) -> None:
         """Append a message. If it is a dead letter or a replay, it keeps the job sets of its `original`."""
-        original: Delivery[Any] | None = outgoing.original if isinstance(outgoing.original, Delivery) else None
-        if original is None or (original.member_of is None and original.after is None):
+        original: Delivery[Any] = outgoing.original
+        if not isinstance(outgoing.original, Delivery) or (original.member_of is None and original.after is None):
             self.add(outgoing)
         elif self.name == original.source + DEAD:
             self.add(attrs.evolve(outgoing, member_of=original.member_of), original.after)

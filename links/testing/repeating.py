@@ -79,7 +79,7 @@ def _repeat(item: pytest.Function, nextitem: pytest.Item | None) -> list[pytest.
         if report.when == "call":
             report.duration += earlier_seconds
     setup_state = cast("Any", item.session)._setupstate  # noqa: SLF001 -- see the module's docstring
-    teardown = pytest.CallInfo.from_call(lambda: setup_state.teardown_exact(nextitem), "teardown")
+    teardown = pytest.CallInfo[None].from_call(lambda: setup_state.teardown_exact(nextitem), "teardown")
     if teardown.excinfo is not None:
         reports[-1] = pytest.TestReport.from_item_and_call(item, teardown)
     return reports

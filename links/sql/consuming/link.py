@@ -92,7 +92,7 @@ class SqlLink(Link[R]):
     def _note_quick_success(self) -> None:
         """End the report of stalled operations if they have ended too, without waiting for the next checks."""
         if self._stalled and self._stalled.isdisjoint(self._running()):
-            self._stalled = set()
+            self._stalled = set[Any]()
             self.degraded(_WAITING, None)
 
     def _request(self, limit: int, held: Collection[Any], *, large: bool = False) -> ClaimRequest:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import closing
 from datetime import datetime
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import pymysql
 from pymysql.constants import SERVER_STATUS
@@ -137,7 +137,7 @@ def _pymysql_connection(connection: Any) -> pymysql.Connection[Any] | None:
         # Django, SQLAlchemy and a handler's session all use this name. SQLAlchemy's is a further wrapper.
         connection = getattr(connection.connection, "connection", None)
         connection = getattr(connection, "driver_connection", connection)
-    return connection if isinstance(connection, pymysql.Connection) else None
+    return cast("pymysql.Connection[Any]", connection) if isinstance(connection, pymysql.Connection) else None
 
 
 def _guarded(row: ApplicationRow) -> str | None:

@@ -201,7 +201,7 @@ class SqlSetStore(SetStore):
         for position, name in await self._select(session, statements.ended(names)):
             if position == LIST_HAS_GROWN:
                 raise _Outdated
-            found[statements.closing[position].name].append(name)
+            found[statements.closing[int(position)].name].append(name)
         return found
 
     async def _make_due(self, table: str, names: Sequence[str], statements: SetStatements, session: Session) -> None:

@@ -41,5 +41,5 @@ def stored_size(values: Collection[Any]) -> int:
         if isinstance(value, str) and not value.isascii():
             size += len(value.encode(errors="replace"))
         elif isinstance(value, str | bytes | bytearray | memoryview):
-            size += len(value)
+            size += len(value)  # pyright: ignore[reportUnknownArgumentType] -- any memoryview
     return size
