@@ -33,7 +33,7 @@ async def test_a_deletion_covers_only_what_it_counted(site, tmp_path, selection,
     options = {"cwd": tmp_path, "env": {**os.environ, "PYTHONPATH": str(ROOT)}, "stdin": terminal}
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
 
-    with os.fdopen(keyboard, "wb", 0) as keys, os.fdopen(terminal):
+    with os.fdopen(keyboard, "wb", 0) as keys, os.fdopen(terminal):  # noqa: ASYNC231 -- both are open already
         async with trio.open_nursery() as nursery:
             process = await nursery.start(partial(trio.run_process, arguments, **options, **pipes))
             screen = b""

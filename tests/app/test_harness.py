@@ -499,7 +499,7 @@ def test_a_test_removes_what_it_has_left(loop, broker, ending):
             yield
         finally:
             if ending == "pass":
-                await app.publish(UNHANDLED, 2)
+                await app.publish(UNHANDLED, 2)  # noqa: ASYNC102 -- nothing is cancelled in this case
 
     app = new_app(loop=loop.name, lifespan=lifespan, grace=0)
     app.add(UNHANDLED)

@@ -72,7 +72,7 @@ def test_the_page_counts_every_fault_and_configuration_of_a_full_run():
     text, cells = page.render(TEXT, rows), len(page.FAULTS) * len(of_server("postgres"))
     assert "There is no result" not in text
     assert f"| PostgreSQL 18 | {10 * cells:,} | 0 | {cells:,} | 0 |" in text
-    assert f"included {2 * cells:,} uncounted delays" in text
+    assert f"included {2 * cells:,} retries that used no attempt" in text
     assert f"misses in 0 of {len(rows) - cells} combinations" in text
 
 

@@ -101,7 +101,7 @@ async def test_version_0_4_0_handles_what_a_current_relay_returns(tmp_path):
         environment = {**os.environ, "PYTHONPATH": str(unpack("0634e5d9"))}
         command = [sys.executable, "-c", WORKER, address]
         with output.open("w") as file:
-            await nursery.start(partial(trio.run_process, command, cwd=tmp_path, env=environment, stdout=file))
+            await nursery.start(partial(trio.run_process, command, cwd=tmp_path, env=environment, stdout=file))  # noqa: ASYNC111 -- the child has its own copy
         async with open_runtime(*relay_subscriptions([shop.app.subscription(shop.job)])):
             await until(lambda: not shop.size("orders.wait") and not shop.size("orders"))
         assert set(output.read_text().split()) == {"1", "2", "3"}

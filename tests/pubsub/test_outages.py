@@ -45,7 +45,7 @@ async def test_a_refused_stream_stops_only_new_jobs(embedded, address, fast_cloc
 
 async def test_a_lease_is_renewed_while_its_ack_keeps_failing(embedded, address, fast_clock):
     shop = Shop(embedded, address, source=SOURCE)
-    shop.handle(lambda _: trio.lowlevel.checkpoint())
+    shop.handle(lambda _: trio.lowlevel.checkpoint())  # noqa: ASYNC105 -- its caller awaits it
     await shop.publish([1])
     (entry,) = shop.store.subscription(full_name("subscription", "orders"))._entries.values()
     embedded.faults.fail("Acknowledge", times=30)
@@ -121,7 +121,7 @@ async def test_a_full_worker_is_unready_during_an_outage(embedded, fast_clock):
 async def test_a_deleted_subscription_ends_the_link(embedded, address, fast_clock):
     """Its leases are gone, and the next link may create it again."""
     shop = Shop(embedded, address, source=SOURCE)
-    shop.handle(lambda _: trio.lowlevel.checkpoint())
+    shop.handle(lambda _: trio.lowlevel.checkpoint())  # noqa: ASYNC105 -- its caller awaits it
     async with shop.app.open(create=True) as runtime:
         embedded.faults.fail("StreamingPull", "NOT_FOUND")
         embedded.end_streams()

@@ -238,7 +238,7 @@ async def test_a_locked_head_is_reported_only_while_it_is_locked_although_no_cla
     calls = []
     with site.backend.other_transaction() as execute:
         execute("SELECT 1 FROM work WHERE id = 2 FOR UPDATE")
-        async with worker(site.url, calls, lambda _: trio.sleep(0.1)).open() as runtime:
+        async with worker(site.url, calls, lambda _: trio.sleep(0.1)).open() as runtime:  # noqa: ASYNC105 -- its caller awaits it
             await until(lambda: "row 2 of table 'work' is due, but another transaction" in str(runtime.health()))
             execute("COMMIT")
             await until(lambda: not runtime.health().degraded)

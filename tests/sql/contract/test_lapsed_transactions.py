@@ -64,7 +64,7 @@ async def test_only_a_lost_lease_shortens_the_wait(autojump_clock):
         finally:
             began = trio.current_time()
             with cleaning_up(5):
-                await trio.sleep_forever()
+                await trio.sleep_forever()  # noqa: ASYNC102 -- the test limits this wait
             waited.append(trio.current_time() - began)
 
     async with app.open():

@@ -65,7 +65,7 @@ async def counting_proxy(url: str) -> AsyncGenerator[tuple[str, list[bytes]], No
         (listener,) = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
         address = f"{parts.netloc.rpartition('@')[0]}@127.0.0.1:{listener.socket.getsockname()[1]}"
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Listener, "run", lambda _: trio.sleep_forever())
+            patch.setattr(Listener, "run", lambda _: trio.sleep_forever())  # noqa: ASYNC105 -- its caller awaits it
             for interval in ("schema_cache", "heartbeat", "silence", "costly_silence"):
                 patch.setattr(TIMING, interval, 3600.0)
             yield parts._replace(netloc=address, query="sslmode=disable&gssencmode=disable").geturl(), requests
