@@ -60,6 +60,9 @@ class DeadLetters:
     the message. The latest failure decides. A queue in which a message only expired or overflowed is its origin only if
     the message has not failed anywhere. A row that `dead_at` marks always belongs to its own queue.
 
+    If dead letters without a recorded origin may have come from another queue, a replay can send them to the wrong one.
+    The `dead replay` command asks first if it notices that risk.
+
     Messages that another consumer holds are not seen. A malformed AMQP message can be listed and deleted, but not
     replayed. Rows are not deleted from a table to which a cascading foreign key refers.
 

@@ -46,6 +46,8 @@ class Jobs:
     call may be left out. A filter with `ids`, `unique_key` or `member_of` is an indexed lookup, and so is one with
     `key` in an ordered table. Any other reads through the table in short statements.
 
+    A worker with version 0.3.0 of this library does not record why a job is being retried.
+
     A running schedule publishes its next tick again if that is missing. So deleting the tick does not skip it, and
     running it now makes an extra run with the next tick's message, unless the table keeps its finished rows.
 

@@ -109,6 +109,13 @@ class SqlBroker(Broker):
     answer is not skipped. If the worker's user owns a PostgreSQL table, the worker runs `ANALYZE` when a burst of jobs
     arrives. Otherwise the burst can be slow until autovacuum has analyzed the table.
 
+    An idle worker usually keeps two connections, and one more for each queue that uses locks instead of leases. After a
+    failover, a job that a worker was just taking may wait until its lease expires.
+
+    If a queue uses `RowLock`, `ALTER TABLE` waits for the running handlers, and no job starts meanwhile. If a queue
+    uses `AdvisoryLock`, and a trigger or a constraint keeps the worker from recording a job's outcome, the handler is
+    called again, and each call uses an attempt.
+
     By default, a worker does not listen for PostgreSQL's notifications if the server, the role or the database allows
     fewer than 50 connections, or has less than a fifth of them free.
 

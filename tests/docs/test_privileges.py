@@ -145,7 +145,7 @@ async def test_the_stated_privileges_are_enough_for_an_inbox(dialect, tmp_path, 
     tables, seen, memory = made(dialect, tmp_path, request), InboxTable.standard("seen"), MemoryBroker()
     await tables.broker().create(seen)
     memory.fill("q", [b"a", b"a"])
-    always, purging = re.search(r"An inbox table needs (.*?)purging(.*?)\.", PAGE.text, re.DOTALL).groups()
+    always, purging = re.search(r"An \[inbox\]\S+ table needs (.*?)purging(.*?)\.", PAGE.text, re.DOTALL).groups()
     privileges = re.findall(r"[A-Z]{6}", always + ("" if tables.mysql else purging))
 
     async def handle(delivery):
@@ -165,7 +165,7 @@ async def test_the_stated_privileges_are_enough_for_pauses(dialect, tmp_path, re
     tables = made(dialect, tmp_path, request)
     owner = tables.broker()
     await owner.create(owner.pauses())
-    workers, operators = re.search(r"A pause table needs (.*?)workers(.*?)\.", PAGE.text, re.DOTALL).groups()
+    workers, operators = re.search(r"A \[pause\]\S+ table needs (.*?)workers(.*?)\.", PAGE.text, re.DOTALL).groups()
 
     def grants(text):
         return [(each, "paused_jobs") for each in re.findall(r"[A-Z]{6}", text)]
