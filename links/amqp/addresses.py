@@ -184,6 +184,9 @@ class Raw(Address):
 
     On RabbitMQ, do not give a bare name, because versions before 4.3 create a queue of that name.
 
+    To always publish to a RabbitMQ exchange with the same routing key, as for dead letters, use
+    `broker.publisher(Raw("/exchanges/<exchange>/<key>"))`.
+
     Raises:
         ValueError: If `name` is empty, contains NUL or is not valid Unicode.
 

@@ -49,6 +49,11 @@ class AmqpBroker(BaseBroker):
     needs a different `container_id`. If Azure Service Bus ends a message's lock early, the message can return although
     the ledger has counted it as acknowledged.
 
+    A row of `Stored` is published by any process whose broker matches the row. If one URL, such as one with
+    `localhost`, leads to different brokers on different machines, give each of those brokers a different `identity`.
+
+    A message that RabbitMQ itself moves to a dead-letter exchange keeps its delivery count.
+
     The Rust library RustStream 0.7 can share a queue with this library. It reads either the broker's count or the retry
     header, and never their sum. On Artemis, a durable or redelivered message that either library copies can therefore
     get more than `max_attempts` calls. Create the dead-letter queue first, or RustStream makes Artemis create a topic

@@ -89,6 +89,10 @@ class PubSubBroker(BaseBroker):
         the lease has run out, so the message is handled again. On other subscriptions, that happens only if another
         worker has received the message meanwhile.
 
+        By default, the next handler call starts before Pub/Sub has confirmed the previous acknowledgement. At a
+        concurrency of 1, it waits for that confirmation if `max_outstanding` is set, or if the subscription has
+        exactly-once delivery.
+
         Start-up waits only about half a second for Pub/Sub to refuse the subscription's stream. A later refusal makes
         the subscription degraded instead of failing its start-up.
 

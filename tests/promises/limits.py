@@ -29,11 +29,11 @@ MISSES_CRASHES = Limit(
 )
 COUNTS_DEPLOYS = Limit(
     ("pubsub",),
-    "Pub/Sub counts deploys and crashes alike. By default, it dead-letters a job that they have interrupted 25 times.",
+    "By default, Pub/Sub [dead-letters a job](pubsub.md#attempts) that deploys or crashes have interrupted 25 times.",
 )
 HAS_NO_ORDER = Limit(
     ("memory", "rabbitmq *", "artemis"),
-    "On AMQP and in memory, later messages overtake a retry, so `ordered=True` is refused.",
+    "On AMQP and in memory, later messages overtake a retry, so [`ordered=True`](ordering.md) is refused.",
 )
 CANNOT_DELAY = Limit(
     ("rabbitmq 4.2 *", "rabbitmq * classic"),
