@@ -131,7 +131,10 @@ class SqlBroker(Broker):
 
     White space around a URL is ignored, unless a SQLite file exists whose name ends with it. In a server's URL, other
     clients' settings for their pools and caches, such as `pool`, `socket_timeout` and `statement_cache_size`, are
-    ignored too. A socket can precede the database, as in django-environ's `postgres://user@//run/postgresql/shop`.
+    ignored too. Other unknown parameters in a PostgreSQL URL are refused. A socket can precede the database, as in
+    django-environ's `postgres://user@//run/postgresql/shop`.
+
+    On MySQL and MariaDB, the broker sets `autocommit`, the isolation level and `sql_mode` for its own statements.
 
     A MySQL URL takes `unix_socket` (or `socket`), `connect_timeout` (5 seconds by default), `wait_timeout` (25 by
     default, and at least 3), a `charset` or `encoding` that is a form of UTF-8, and these TLS options, of which the
