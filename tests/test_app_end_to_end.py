@@ -125,7 +125,7 @@ async def doomed_worker(app, url):
     assert process.returncode == -9
 
 
-async def test_nothing_is_lost(server, clock, monkeypatch, caplog):
+async def test_nothing_is_lost(server, clock, monkeypatch, caplog, request):
     async with server as url:
         monkeypatch.setenv("SHIPPING_BROKER", url)
         shop = SimpleNamespace(**runpy.run_module(MODULE))
@@ -140,6 +140,9 @@ async def test_nothing_is_lost(server, clock, monkeypatch, caplog):
             await until_noted("tried piano 1")
             await app.publish(job, order("lamp"))
             await until_noted("acked")  # the worker handles one at a time, so the delay of the piano has begun
+            if request.node.callspec.params["server"] in ("artemis", "activemq"):
+                # These brokers wait with a copy. A kill before the original is accepted would leave two pianos.
+                await until_noted("delayed")
         clock.ahead = 61.0
         await trio.Path("piano").touch()
 

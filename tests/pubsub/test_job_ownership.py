@@ -306,7 +306,7 @@ async def test_a_publisher_may_serve_a_consumer_that_has_its_own_source(shop, em
 
 
 async def test_a_publisher_notices_a_loss_when_its_lookup_is_old_and_a_repair_at_once(shop, embedded, monkeypatch):
-    monkeypatch.setattr(job_publisher, "_LOOKUP_INTERVAL", 0.0)
+    monkeypatch.setattr(job_publisher, "LOOKUP_INTERVAL", 0.0)
     async with shop.app.open(consume=False):
         await shop.app.publish(shop.job, 1)
         monkeypatch.undo()
@@ -338,7 +338,7 @@ async def test_a_lookup_that_fails_stops_no_publish(shop, embedded, lookups, ans
     if answer == "error":
         embedded.faults.fail("GetSubscription", "RESOURCE_EXHAUSTED")
     else:
-        monkeypatch.setattr(job_publisher, "_LOOKUP_TIMEOUT", 0.05)
+        monkeypatch.setattr(job_publisher, "LOOKUP_TIMEOUT", 0.05)
         embedded.faults.mute.add("GetSubscription")
     lookups.clear()
     async with shop.app.open(consume=False):

@@ -28,8 +28,11 @@ def note(line: str) -> None:
 
 
 def observe(event: object) -> None:
-    if isinstance(event, Recorded) and getattr(event.entry, "line", None) is FinalStatus.ACKED:
+    status = getattr(event.entry, "line", None) if isinstance(event, Recorded) else None
+    if status is FinalStatus.ACKED:
         note("acked")
+    if status is FinalStatus.DELAYED:
+        note("delayed")
 
 
 @asynccontextmanager

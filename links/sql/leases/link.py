@@ -14,7 +14,7 @@ from __future__ import annotations
 import time
 import weakref
 from collections.abc import Hashable, Iterable, Sequence
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 import trio
 
@@ -369,7 +369,7 @@ class LeaseLink(SqlLink[R]):
         if (self._backlog and not successors) or not succeeded:
             self._schedule.wake()
         if self._backlog and self._turns is not None and isinstance(claim, KeyedClaim):
-            self._read_ahead(self._turns, cast("KeyedClaim[Any]", claim))
+            self._read_ahead(self._turns, claim)  # pyright: ignore[reportUnknownArgumentType] -- of any turns
         return claimed[:room]
 
     def _read_ahead(self, turns: KeyTurns, claim: KeyedClaim[Any]) -> None:
@@ -432,9 +432,8 @@ class LeaseLink(SqlLink[R]):
             claimed = self._on_claimed(submission, settle.claim, settle.room, succeeded=settle.claimed)
             self._ahead.extend(claimed)
             self._watch_ahead()
-            claim = settle.claim
-            if self._turns and isinstance(claim, KeyedClaim):
-                self._note_turns(self._turns, settle, cast("KeyedClaim[Any]", claim), claimed)
+            if self._turns and isinstance(settle.claim, KeyedClaim):
+                self._note_turns(self._turns, settle, settle.claim, claimed)  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType] -- of any turns
             if self._stopped:
                 self.stop()
             elif self._ahead:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import closing
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import pymysql
 from pymysql.constants import SERVER_STATUS
@@ -137,7 +137,7 @@ def _pymysql_connection(connection: Any) -> pymysql.Connection[Any] | None:
         # Django, SQLAlchemy and a handler's session all use this name. SQLAlchemy's is a further wrapper.
         connection = getattr(connection.connection, "connection", None)
         connection = getattr(connection, "driver_connection", connection)
-    return cast("pymysql.Connection[Any]", connection) if isinstance(connection, pymysql.Connection) else None
+    return connection if isinstance(connection, pymysql.Connection) else None  # pyright: ignore[reportUnknownVariableType] -- any cursor class
 
 
 def _guarded(row: ApplicationRow) -> str | None:
