@@ -171,7 +171,8 @@ class Policy:
                 f"{name} must be {_CHOICES}, or a function of (delivery, error) that returns one of them, "
                 f"not {describe_invalid(answer, (*_ANSWERS, Backoff))}"
             )
-        if callable(answer):
+        # Every job has a `Backoff` by default, and reading a signature is a noticeable part of an app's start-up.
+        if callable(answer) and type(answer) is not Backoff:
             problem = sync_call_problem(answer, "delivery", "error")
             if problem:
                 raise ValueError(f"{name} must be a synchronous function of (delivery, error), but {problem}")
