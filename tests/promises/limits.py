@@ -19,7 +19,8 @@ class Limit:
 ENDS_WITH_ITS_PROCESS = Limit(("memory",), "The in-memory broker does not survive a crash.")
 COUNTS_NO_CRASHES = Limit(
     ("rabbitmq 4.2 classic",),
-    "Before RabbitMQ 4.3, classic queues count no deliveries, so a job that kills its process keeps coming back.",
+    "Before RabbitMQ 4.3, classic queues count no deliveries, so a job that kills its process keeps coming back. "
+    "Use quorum queues.",
 )
 MISSES_CRASHES = Limit(
     ("artemis",),
