@@ -172,7 +172,7 @@ class Policy:
                 f"not {describe_invalid(answer, (*_ANSWERS, Backoff))}"
             )
         # Every job has a `Backoff` by default, and reading a signature is a noticeable part of an app's start-up.
-        if callable(answer) and type(answer) is not Backoff:
+        if callable(answer) and type(answer) is not Backoff:  # type: ignore[comparison-overlap]
             problem = sync_call_problem(answer, "delivery", "error")
             if problem:
                 raise ValueError(f"{name} must be a synchronous function of (delivery, error), but {problem}")
