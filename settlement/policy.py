@@ -171,8 +171,7 @@ class Policy:
                 f"{name} must be {_CHOICES}, or a function of (delivery, error) that returns one of them, "
                 f"not {describe_invalid(answer, (*_ANSWERS, Backoff))}"
             )
-        # Every job has a `Backoff` by default, and reading a signature is a noticeable part of an app's start-up.
-        if callable(answer) and type(answer) is not Backoff:  # type: ignore[comparison-overlap]
+        if callable(answer):
             problem = sync_call_problem(answer, "delivery", "error")
             if problem:
                 raise ValueError(f"{name} must be a synchronous function of (delivery, error), but {problem}")
