@@ -268,14 +268,18 @@ class LimitedBacklog(Backlog):
     def start_by(self) -> float:
         """Return the time by which the next delivery must start."""
         if self._admission.has_deadlines and self._ready and (time := self._ready[0].start_by) is not None:
-            return time
+            return time + self._admission.missed_turns.extra_grace
         return math.inf
 
     def _set_missed_aside(self, now: float) -> None:
+        if self.start_by() >= now:
+            return
         while self.start_by() < now:
             self._missed.append(self._ready.popleft())
-            self._admission.expects_work = True
-            self._has_missed.set()
+        self._admission.expects_work = True
+        self._has_missed.set()
+        if self._held_since == math.inf and not self.stopped:
+            self._admission.note_late_for_key()
 
     def take_from_claim(self, claim: object) -> Received[Any] | None:
         """Take the next delivery to fill up a batch, or return None unless it belongs to the batch's `claim`."""
@@ -320,6 +324,7 @@ class LimitedBacklog(Backlog):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(super().run)
                 nursery.start_soon(self._follow_time)
+                nursery.start_soon(self._admission.missed_turns.run)
                 await self._drain.requested.wait()
                 self.wake()
                 self._admission.ask(self._now())

@@ -17,6 +17,7 @@ import trio
 from actors.reporting.recorder import LedgerRecorder
 from actors.subscription import AnySubscription, BatchSubscription, OfJob, limiting_of
 from actors.supervision.drain import Drain
+from actors.supervision.missed_turns import MissedTurns
 from actors.supervision.share import Demand, Share
 from links.abc import Received, log, log_fields
 from settlement.limits import Limit
@@ -64,6 +65,7 @@ class Admission:
         shares: Its shares of the limits without keys, in the order of their names.
         keepers: The keeper of each of those limits, by name. The runtime fills this in before it starts.
         has_deadlines: Whether its deliveries have a `Received.start_by` to obey.
+        missed_turns: How often it is too late for its turns. Its backlog runs this object's task.
         backlog: The backlog of its link session, if it has one.
         expects_work: Whether it has returned messages that it could not start, and presumes that they are still in the
             queue. It then asks for shares first, and receives only what they let it start.
@@ -74,7 +76,8 @@ class Admission:
         limiting = limiting_of(subscription)
         size = subscription.size if isinstance(subscription, BatchSubscription) else 1
         self.recorder = recorder
-        self.shares = [Share(limit, subscription.concurrency, size) for limit in limiting.shared]
+        self.missed_turns = MissedTurns(recorder)
+        self.shares = [Share(limit, subscription.concurrency, size, self.missed_turns) for limit in limiting.shared]
         self.keepers: dict[str, Keeper] = {}
         self.has_deadlines = limiting.waits and any(limit.per_key for limit in limiting.limits)
         self.backlog: Waiting | None = None
@@ -82,6 +85,7 @@ class Admission:
         self.waiting_for: str | None = None
         self._subscription = subscription
         self._declared: Mapping[str, Limit] = {limit.name: limit for limit in limiting.limits}
+        self._with_rate = [share for share in self.shares if share.limit.rate is not None]
         self._slows_down = limiting.waits
         self._drain = drain
         self._size = size
@@ -99,17 +103,27 @@ class Admission:
     # --- for the backlog and the workers
 
     def room(self, now: float, ahead: float = 0.0) -> float:
-        """Return how many messages may start now, or with turns that come within `ahead` seconds."""
+        """Return how many messages may start now, or with turns that come within `ahead` seconds.
+
+        Call this only if a worker is free and a message is expected for it. A turn that then passes counts as missed.
+        """
         room = math.inf
         for share in self.shares:
             room = min(room, share.room(now, ahead))
             if not room:
                 self.waiting_for = share.limit.name
                 break
+        for share in self._with_rate:
+            share.awaits_turn = all(each.has_slot(now) for each in self.shares)
         return room
+
+    def note_late_for_key(self) -> None:
+        """Note that deliveries have missed their `Received.start_by`, although no other limit held them back."""
+        self.missed_turns.count_miss(next(name for name, limit in self._declared.items() if limit.per_key))
 
     def count_message(self) -> None:
         """Count a message that is about to start against the rates."""
+        self.missed_turns.count_start()
         for share in self.shares:
             share.use_turn()
 
@@ -141,6 +155,8 @@ class Admission:
         if not demand.has_work:
             self.waiting_for = None
         for share in self.shares:
+            if not demand.calls:
+                share.awaits_turn = False
             if self._is_urgent(share, demand, now):
                 self.keepers[share.limit.name].hurry()
 

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
+from actors.supervision.missed_turns import MissedTurns
 from settlement.limits import Limit
 from settlement.shares import HORIZON, Grant, Wish, grace_of
 from settlement.spacing import turns_per_second
@@ -55,13 +56,17 @@ class Share:
         running: The job's handler calls in progress.
         is_stored: Whether the store may have a record of this share.
         is_steady: Whether the latest answer has left it the slots that it had, and it needs no turns.
+        awaits_turn: Whether the job needs nothing but a turn to start a call. Only then does a lost turn count as
+            missed.
     """
 
-    def __init__(self, limit: Limit, concurrency: int, size: int) -> None:
+    def __init__(self, limit: Limit, concurrency: int, size: int, missed_turns: MissedTurns) -> None:
         self.limit = limit
         self.running = 0
         self.is_stored = False
         self.is_steady = False
+        self.awaits_turn = False
+        self._missed_turns = missed_turns
         self._concurrency = concurrency
         self._size = size
         self._valid_until = -math.inf
@@ -105,6 +110,10 @@ class Share:
             room = min(room, self._turns_by(now, now + ahead))
         return room
 
+    def has_slot(self, now: float) -> bool:
+        """Return whether a call may start now, as far as anything but the rate is concerned."""
+        return now < self._valid_until and (self.limit.concurrency is None or self.running < self._slots)
+
     def _turns_by(self, now: float, time: float) -> int:
         """Return the number of messages whose calls may start by `time`."""
         self._drop_lapsed(now)
@@ -116,9 +125,18 @@ class Share:
         return messages
 
     def _drop_lapsed(self, now: float) -> None:
+        has_lapsed = False
+        now -= self._missed_turns.extra_grace
         while self._runs and (late := now - self._runs[0].grace - self._runs[0].start) > 0:
-            self._has_lapsed = True
+            has_lapsed = True
             self._advance(math.ceil(late / self._step))
+        if has_lapsed:
+            self._has_lapsed = True
+            self._note_given_up()
+
+    def _note_given_up(self) -> None:
+        if self.awaits_turn:
+            self._missed_turns.count_miss(self.limit.name)
 
     def _advance(self, messages: int) -> None:
         run = self._runs[0]
@@ -148,6 +166,7 @@ class Share:
         """Occupy a slot."""
         self._call_seconds -= now - self._measured_since
         self.running += 1
+        self.awaits_turn = False
         self._peak = max(self._peak, self.running)
 
     def call_ended(self, now: float) -> None:
@@ -269,8 +288,10 @@ class Share:
         self._valid_until = read_at - lateness + FRESH
         if grant.messages and self.limit.rate is not None:
             grace = grace_of(self.limit.rate, lateness)
-            if grace > 0:
+            if grace + self._missed_turns.extra_grace > 0:
                 self._runs.append(_Run(read_at + grant.delay, grant.messages, grace))
+            else:
+                self._note_given_up()
             self._is_latest_run_unused = True
         if is_slowed:
             self.stop()

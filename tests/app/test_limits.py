@@ -226,6 +226,59 @@ async def test_workers_that_are_far_from_the_store_use_a_rate(monkeypatch, autoj
     assert len(fleet.times(after=4)) >= 0.85 * 4 * 50
 
 
+@asynccontextmanager
+async def overloaded(clock):
+    """Block the event loop for 0.15 s in each of its rounds."""
+
+    async def block():
+        while True:
+            clock.jump(0.15)
+            await trio.lowlevel.checkpoint()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(block)
+        yield
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(
+    "limits", [[TWENTY_A_SECOND], [TENANT], [TENANT, TWENTY_A_SECOND]], ids=["shared", "for each key", "both"]
+)
+async def test_a_worker_that_is_always_late_goes_on_slowly_and_is_degraded(limits, autojump_clock):
+    fleet = Fleet(1)
+    fleet.handle(FAIR, limits)
+    async with fleet.open():
+        await publish_for_tenants(fleet, 1, 400)
+        async with overloaded(autojump_clock):
+            await trio.sleep(60)
+            problems = [*fleet.runtimes[0].health().problems]
+        starts = fleet.times(after=5)
+        await trio.sleep(21)
+        assert not fleet.runtimes[0].health().problems
+    assert len(starts) >= 5
+    assert any("too late for limit" in str(problem) for problem in problems)
+    assert fleet.most_in_a_second() <= min(limit.rate for limit in limits) + 1
+    assert fleet.attempts == {1}
+
+
+@pytest.mark.parametrize("first", [TWENTY_A_SECOND, TENANT], ids=["shared", "for each key"])
+@pytest.mark.parametrize("obstacle", ["slow-down", "full limit", "own rate", "busy workers"])
+async def test_turns_that_pass_for_another_reason_are_not_reported(first, obstacle, caplog, autojump_clock):
+    fleet = Fleet(2)
+    options = {
+        "slow-down": {"outcome": lambda _: RetryAfter(3, counted=False, slow_down=ONE)},
+        "full limit": {"seconds": 3},
+        "own rate": {"rate": 1 / 3},
+        "busy workers": {"seconds": 3, "concurrency": 1},
+    }
+    fleet.handle(FAIR, [first, ONE], **options[obstacle])
+    async with fleet.open():
+        await publish_for_tenants(fleet, 3, 20)
+        await trio.sleep(45)
+    assert len(fleet.starts) >= 10
+    assert "degraded" not in caplog.text
+
+
 async def test_a_rate_counts_the_messages_of_a_batch_and_concurrency_its_calls(autojump_clock):
     fleet = Fleet()
     fleet.handle(A, Limit("both", concurrency=2, rate=10), 3, size=10)
