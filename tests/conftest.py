@@ -70,7 +70,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 PARTS_BY_ID = {
     "simulation": ["simulation/*::test_the_promises_hold[[]*"],
-    "simulation-features": ["simulation/*"],
+    "simulation-features": ["simulation/*_hold_with_an_inbox[[]*", "simulation/*_hold_with_serial_by[[]*"],
+    "simulation-jobs": ["simulation/*"],
     "sweeps-amqp": ["faults/test_cancel_sweep_amqp.py*"],
     "sweeps": ["faults/test_cancel_sweep*"],
     "faults": ["faults/*", "chaos/*"],
