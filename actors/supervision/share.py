@@ -136,6 +136,7 @@ class Share:
 
     def _note_given_up(self) -> None:
         if self.awaits_turn:
+            self.awaits_turn = False  # The job must try again to miss again, because it may now be busy otherwise.
             self._missed_turns.count_miss(self.limit.name)
 
     def _advance(self, messages: int) -> None:

@@ -129,6 +129,12 @@ UNRELEASED = {
         ("watch", {"then": 20}),
         ("cut_off", {"seconds": 100, "then": 100}),
     ])),
+    "turns that pass during an isolation excuse a late start": ("no_limit_has_too_many_starts", History(89, 1, [
+        ("start", {"concurrency": 2, "tenant": (5, None), "vendor": (3, 20)}),
+        ("cut_off", {}),
+        ("publish", {"count": 9, "result": "crash", "slows": "vendor"}),
+        ("break_link", {"then": 2}),
+    ])),
 }
 # fmt: on
 
