@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from links.abc import Verdict
-from links.errors import ConnectionBroken, SettlementUnknown
+from links.errors import ConnectionBroken, NotApplied, SettlementUnknown
 from settlement.sql import MoveToTable
 from tests.support.sql_links import finish, open_limited_link, receive_exactly, settlement_for
 from tests.support.sqlite_fixtures import Database, Unleased
@@ -86,7 +86,10 @@ async def test_verdicts_match_the_rows_after_a_fault_at_any_statement(
         verdicts, injected = await settle(database, step)
         queued = {row["id"]: row for row in database.rows()}
         for row_id, verdict in enumerate(verdicts, 1):
-            if not (fault == "broken" and isinstance(verdict, SettlementUnknown)):
+            is_unknown = isinstance(verdict, SettlementUnknown) or (
+                isinstance(verdict, NotApplied) and verdict.uncertain
+            )
+            if not (fault == "broken" and is_unknown):
                 assert (verdict is None) == (row_id not in queued), (step, row_id, verdict)
         assert (3 in queued) + len(database.rows("dead")) == 1, step
         if fault != "broken":
