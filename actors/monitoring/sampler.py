@@ -259,7 +259,7 @@ class Sampler:
             else:
                 cause = str(error) or repr(error)
             log.warning(
-                "%s: cannot %s (%s), so monitoring shows the figure as unknown. Consuming is not affected, "
+                "%s: cannot %s (%s), so monitoring shows the figure as unknown. This alone stops no handler, "
                 "and further failures on %s are not logged; `trio-settlement stats` shows them, and "
                 "depth_interval=None turns counting off",
                 key.subscription,
