@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
 import uuid
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any
 from urllib.parse import urlsplit, urlunsplit
 
@@ -14,6 +16,7 @@ import psycopg
 import pytest
 import trio
 
+from actors import App, Job
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.sql import SqlBroker, SqlQueue
 from links.sql.model.timing import TIMING
@@ -24,7 +27,7 @@ from tests.servers.pgbouncer import pgbouncer
 from tests.support.faulty_network import faulty_network
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_links import attached, bodies, broker_of, finish, open_link, order
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -188,6 +191,58 @@ async def test_a_lone_publish_notifies_once_before_it_has_read_its_result(
             assert payloads == [""]
             assert [row["payload"] for row in tables.rows()] == [b"a", b"b"]
             network.thaw()
+
+
+GREET = Job("greet", str)
+
+
+@pytest.mark.parametrize("loop", ["trio", "asyncio"])
+async def test_each_publish_of_another_app_wakes_a_worker(
+    database: str, loop: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(TIMING, "notification", 0.0)
+    worker = App(SqlBroker(database, poll_interval=NEVER))
+    greeted = []
+
+    @worker.handle(GREET)
+    async def greet(delivery):
+        greeted.append(delivery.message)
+
+    async def publish(sleep):
+        web = App(SqlBroker(database))
+        async with web.open(consume=False):
+            for name in ("Ada", "Bo", "Cy"):
+                await web.publish(GREET, name)
+                deadline = time.monotonic() + PATIENCE
+                while name not in greeted and time.monotonic() < deadline:
+                    await sleep(0.01)
+
+    async with worker.open(create=True):
+        await listening(PostgresTables(database))
+        if loop == "trio":
+            await publish(trio.sleep)
+        else:
+            await trio.to_thread.run_sync(asyncio.run, publish(asyncio.sleep))
+        assert greeted == ["Ada", "Bo", "Cy"]
+
+
+async def test_a_cancelled_publish_does_not_fail_the_next(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TIMING, "notification", 0.0)
+    parts = urlsplit(database)
+    await SqlBroker(database).create(GREET)
+    count = partial(PostgresTables(database).run, "SELECT count(*) FROM greet")
+    async with faulty_network(parts.hostname or "", parts.port or 5432) as network:
+        app = App(SqlBroker(network.url(database)))
+        async with app.open(consume=False):
+            await app.publish(GREET, "Ada")
+            network.freeze_to_client()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(app.publish, GREET, "Bo")
+                await until(lambda: count() == [(2,)])
+                nursery.cancel_scope.cancel()
+                network.thaw()
+            await app.publish(GREET, "Cy")
+    assert count() == [(3,)]
 
 
 async def test_settlement_sends_no_notification(database: str) -> None:
