@@ -213,7 +213,8 @@ class Ddl(ABC):
         """
         queue, *_ = self.queue_layouts(table)
         if not self.inline_indexes:
-            taken = {split_name(other.name)[-1] for other in others}
+            # This runs for each pair of an app's tables, so it does not check their names again with `split_name`.
+            taken = {other.name.rpartition(".")[2] for other in others}
             queue = queue._replace(indexes=[_with_free_name(index, taken) for index in queue.indexes])
         return self.statements(queue if unique else queue._replace(unique=()))
 
