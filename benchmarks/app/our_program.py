@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import random
 import threading
@@ -195,6 +196,7 @@ def start(url: str, *, jobs: int, create: bool) -> None:
         app = App(SqlBroker(url))
         for job in _declare(jobs):
             app.handle(job)(handle)
+        gc.collect()  # Otherwise the full collection that the imports have made due falls into some rounds only.
         began = time.perf_counter()
         async with app.open(create=create) as runtime:
             elapsed = time.perf_counter() - began
