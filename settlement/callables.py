@@ -52,7 +52,7 @@ def sync_call_problem(function: Callable[..., object], *arguments: str) -> str |
 def _takes_exactly(function: Callable[..., object], count: int) -> bool:
     """Return whether `function` is written in Python, with `count` positional parameters and no keyword-only one.
 
-    Most functions are. Building a signature for each would take a sixth of the time in which an app starts.
+    Most functions are. Building a signature for each would noticeably delay the start of an app with many jobs.
     """
     if not isinstance(function, FunctionType | MethodType | type):
         function = getattr(function, "__call__", function)  # noqa: B004 -- not a test of whether it is callable
