@@ -37,7 +37,7 @@ class Limit:
     notice a stall between its last check and the handler's code, which can move a start into a second that is full. So
     that a slow database stops nothing, it accepts a delay that eight answers in a row have had, and the fourth late
     claim of one message. A worker that has been late three times in a row starts one call up to two seconds late. If it
-    is late more often than it starts a message, the job is degraded.
+    is late at least as often as it starts a message, the job is degraded.
 
     With `per_key`, there are two more exceptions to the rate. A message that is past its retry limit after a crash may
     start later than its turn. Under `isolate_failures`, the messages of a failed batch are tried again without further

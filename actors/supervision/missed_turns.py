@@ -16,7 +16,7 @@ from actors.reporting.recorder import LedgerRecorder
 __all__ = ["MissedTurns"]
 
 PERIOD: Final = 10.0
-"""The seconds over which misses are compared with starts."""
+"""The seconds between two comparisons of misses with starts."""
 _SEVERAL: Final = 3
 """The number of misses that a single stall of the worker does not explain."""
 _EXTRA_GRACE: Final = 2.0
@@ -26,7 +26,7 @@ _OPERATION: Final = "starting messages in their turns"
 class MissedTurns:
     """Counts how often a job gives up turns because it is late. The turns that it gives up at once are one *miss*.
 
-    The job is degraded after a period with more misses than starts, until a better period ends.
+    The job is degraded while it has several misses, and at least as many as it has starts.
 
     Attributes:
         extra_grace: The seconds by which the job's next call may be later than its limits usually allow.
@@ -57,26 +57,35 @@ class MissedTurns:
         self.extra_grace = 0.0
 
     async def run(self) -> None:
-        """Judge each period that follows a miss. Cancellation: the report is withdrawn."""
+        """Watch the job after each first miss. Cancellation: the report is withdrawn."""
         try:
             while True:
                 await self._has_missed.wait()
-                while await self._is_next_period_bad():
-                    self._report()
+                while (seconds := await self._until_shown_to_be_late()) is not None:
+                    self._report(seconds)
                 self._has_missed = trio.Event()
                 self._recorder.recover(_OPERATION)
         finally:
             self._recorder.withdraw(_OPERATION, self)
 
-    async def _is_next_period_bad(self) -> bool:
+    async def _until_shown_to_be_late(self) -> float | None:
+        """Count afresh, and return the seconds that it took to find the job late. Return None if it is not.
+
+        A very slow worker gets to only one or two turns in a period, so this can take several.
+        """
         self._misses = 0
         self._starts = 0
-        await trio.sleep(PERIOD)
-        return self._misses >= _SEVERAL and self._misses > self._starts
+        began = trio.current_time()
+        while self._misses < _SEVERAL:
+            misses_before = self._misses
+            await trio.sleep(PERIOD)
+            if self._misses == misses_before or self._misses < self._starts:
+                return None
+        return trio.current_time() - began
 
-    def _report(self) -> None:
+    def _report(self, seconds: float) -> None:
         problem = (
-            f"this worker was too late for limit {self._limit!r} {self._misses} times in {PERIOD:g} s, and started "
+            f"this worker was too late for limit {self._limit!r} {self._misses} times in {seconds:.0f} s, and started "
             f"only {self._starts} message(s); the others wait without using attempts. Check whether the worker or the "
             "database is overloaded, and give handlers that compute for long a worker of their own"
         )

@@ -23,6 +23,7 @@ from links.runtime import DEFAULT_LIMITS, limit_store_of
 from links.sql import SqlBroker
 from settlement import Breaker, DeadLetter, RetryAfter
 from settlement.shares import EXPIRY, LimitUse
+from tests.faults.schedule import same_schedule
 from tests.support.waiting import PATIENCE, UNTIL_FULL, until
 
 pytestmark = pytest.mark.slow
@@ -244,21 +245,26 @@ async def overloaded(clock):
 @pytest.mark.parametrize(
     "limits", [[TWENTY_A_SECOND], [TENANT], [TENANT, TWENTY_A_SECOND]], ids=["shared", "for each key", "both"]
 )
-async def test_a_worker_that_is_always_late_goes_on_slowly_and_is_degraded(limits, autojump_clock):
-    fleet = Fleet(1)
-    fleet.handle(FAIR, limits)
-    async with fleet.open():
-        await publish_for_tenants(fleet, 1, 400)
-        async with overloaded(autojump_clock):
-            await trio.sleep(60)
-            problems = [*fleet.runtimes[0].health().problems]
-        starts = fleet.times(after=5)
-        await trio.sleep(21)
-        assert not fleet.runtimes[0].health().problems
-    assert len(starts) >= 5
-    assert any("too late for limit" in str(problem) for problem in problems)
-    assert fleet.most_in_a_second() <= min(limit.rate for limit in limits) + 1
-    assert fleet.attempts == {1}
+def test_a_worker_that_is_always_late_goes_on_slowly_and_is_degraded(limits):
+    clock = trio.testing.MockClock(autojump_threshold=0)
+
+    async def overload():
+        fleet = Fleet(1)
+        fleet.handle(FAIR, limits)
+        async with fleet.open():
+            await publish_for_tenants(fleet, 1, 400)
+            async with overloaded(clock):
+                await trio.sleep(120)
+            starts = fleet.times(after=5)
+            await trio.sleep(21)
+            assert not fleet.runtimes[0].health().problems
+        assert len(starts) >= 10
+        assert fleet.most_in_a_second() <= min(limit.rate for limit in limits) + 1
+        assert fleet.attempts == {1}
+
+    with same_schedule(1) as warnings:
+        trio.run(overload, clock=clock)
+    assert any("is degraded" in line and "too late for limit" in line for line in warnings)
 
 
 @pytest.mark.parametrize("first", [TWENTY_A_SECOND, TENANT], ids=["shared", "for each key"])
