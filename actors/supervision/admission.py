@@ -105,7 +105,8 @@ class Admission:
     def room(self, now: float, ahead: float = 0.0) -> float:
         """Return how many messages may start now, or with turns that come within `ahead` seconds.
 
-        Call this only if a worker is free and a message is expected for it. A turn that then passes counts as missed.
+        Call this only if a worker is free and a message is expected for it. If only a turn is lacking, and the next one
+        passes before this is called again, that counts as a miss.
         """
         room = math.inf
         for share in self.shares:
@@ -114,7 +115,7 @@ class Admission:
                 self.waiting_for = share.limit.name
                 break
         for share in self._with_rate:
-            share.awaits_turn = all(each.has_slot(now) for each in self.shares)
+            share.awaits_turn = not room and all(each.has_slot(now) for each in self.shares)
         return room
 
     def note_late_for_key(self) -> None:

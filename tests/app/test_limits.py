@@ -245,7 +245,8 @@ async def overloaded(clock):
 @pytest.mark.parametrize(
     "limits", [[TWENTY_A_SECOND], [TENANT], [TENANT, TWENTY_A_SECOND]], ids=["shared", "for each key", "both"]
 )
-def test_a_worker_that_is_always_late_goes_on_slowly_and_is_degraded(limits):
+@pytest.mark.parametrize("seed", [1, 3])
+def test_a_worker_that_is_always_late_goes_on_slowly_and_is_degraded(limits, seed):
     clock = trio.testing.MockClock(autojump_threshold=0)
 
     async def overload():
@@ -256,13 +257,13 @@ def test_a_worker_that_is_always_late_goes_on_slowly_and_is_degraded(limits):
             async with overloaded(clock):
                 await trio.sleep(120)
             starts = fleet.times(after=5)
-            await trio.sleep(21)
+            await trio.sleep(21)  # The period in which the overload ends can still be a bad one.
             assert not fleet.runtimes[0].health().problems
         assert len(starts) >= 10
         assert fleet.most_in_a_second() <= min(limit.rate for limit in limits) + 1
         assert fleet.attempts == {1}
 
-    with same_schedule(1) as warnings:
+    with same_schedule(seed) as warnings:
         trio.run(overload, clock=clock)
     assert any("is degraded" in line and "too late for limit" in line for line in warnings)
 
