@@ -18,14 +18,18 @@ pytestmark = [
 ]
 
 
-def run(site, role, journal, is_enough):
-    """Kill workers until there is enough, at least `KILLS` times, and return the journal's lines as lists of words."""
+def run(site, role, journal, is_enough, lines_per_kill=50):
+    """Kill workers until there is enough, at least `KILLS` times, and return the journal's lines as lists of words.
+
+    A larger backlog needs more lines per kill. Otherwise, a busy machine spends its time on starting workers.
+    """
     journal.touch()
     deadline, kills = time.monotonic() + 100, 0
     with killing(role, site.url, str(journal), lifetime=3) as replace_one:
         while kills < KILLS or not is_enough():
             assert time.monotonic() < deadline
-            if journal.stat().st_size and (kills < KILLS or journal.read_text().split("killed")[-1].count("\n") > 50):
+            text = journal.read_text()
+            if text and (kills < KILLS or text.split("killed")[-1].count("\n") > lines_per_kill):
                 replace_one()
                 kills += 1
             time.sleep(0.05)
@@ -42,7 +46,11 @@ def test_keys_show_no_overlap_and_no_reordering(site, tmp_path, keys):
             await broker.publisher(WORK).publish_many(messages)
 
     trio.run(fill)
-    lines = run(site, "keys", tmp_path / "journal", lambda: not site.run("SELECT id FROM work LIMIT 1"))
+
+    def is_empty():
+        return not site.run("SELECT id FROM work LIMIT 1")
+
+    lines = run(site, "keys", tmp_path / "journal", is_empty, lines_per_kill=keys // 2)
     running, latest, done = {}, defaultdict(int), set()
     for event, process, *rest in lines:
         if event == "killed":
