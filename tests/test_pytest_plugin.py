@@ -156,6 +156,7 @@ def test_each_test_gets_a_schema_that_hides_the_existing_tables_and_is_dropped(d
         assert connection.execute("SELECT nspname FROM pg_namespace WHERE nspname ~ '^test_'").fetchall() == []
 
 
+@pytest.mark.costly
 @pytest.mark.postgres
 @pytest.mark.servers
 @pytest.mark.parametrize(

@@ -29,6 +29,7 @@ async def keep_failing(app):
             await app.publish(REFUSED, 1)
 
 
+@pytest.mark.costly
 @backends("lease", long=())
 async def test_no_page_is_skipped(backend, monkeypatch):
     monkeypatch.setattr("links.sql.admin.browser._PAGE", 2)

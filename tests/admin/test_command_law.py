@@ -448,6 +448,7 @@ def test_each_form_of_each_option(shop, name):
     check(shop, name, [*choices, {}, {}, {}, {"--yes": Form("--yes")}], Random(1))  # noqa: S311 -- seeded
 
 
+@pytest.mark.costly
 @on()
 @each_command
 @pytest.mark.parametrize("count", [20, pytest.param(100, marks=pytest.mark.long)])

@@ -384,6 +384,7 @@ async def test_a_cancelled_deletion_ends_and_says_so_if_the_server_does_not_answ
     assert "whether it changed a further 2" in reports[-1].incomplete
 
 
+@pytest.mark.costly
 @on_databases
 @pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])

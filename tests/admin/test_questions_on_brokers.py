@@ -23,6 +23,7 @@ app = subscribe(queue, {dead!r})
 """
 
 
+@pytest.mark.costly
 @on("amqp", "4.3-quorum", "4.3-classic", "artemis", "pubsub")
 @pytest.mark.parametrize(("selection", "kept"), [("--all", []), ("--contains 1", [b"0", b"2"])])
 async def test_a_deletion_covers_only_what_it_counted(site, tmp_path, selection, kept):

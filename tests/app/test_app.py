@@ -72,6 +72,7 @@ def test_a_failing_job_has_five_attempts_in_a_test_and_does_not_wait_for_them(lo
     assert causes == ["no such mailbox"]
 
 
+@pytest.mark.slow
 async def test_a_test_of_a_job_that_never_ends_names_it(autojump_clock):
     app = App(unreachable())
     app.handle(EMAILS)(functools.partial(lambda _: None))

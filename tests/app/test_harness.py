@@ -121,6 +121,7 @@ def test_a_day_of_delays_passes_in_virtual_order(loop, broker, site):
         assert seen == ["ordered 1, attempt 1", *delayed, "ordered 1, attempt 2", "ordered 2, attempt 1", "second 2"]
 
 
+@pytest.mark.costly
 @everywhere
 async def test_a_chain_across_two_queues_is_followed_to_its_end(broker, site):
     app = new_app()

@@ -32,6 +32,7 @@ def wait_for(backend, query):
         time.sleep(0.01)
 
 
+@pytest.mark.long
 def test_commits_wait_although_the_flush_deadlocks_with_a_claim(backend):
     with (
         backend.session() as claimer,

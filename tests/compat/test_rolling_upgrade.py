@@ -140,6 +140,7 @@ def queue(backend: Backend, *, fifo: bool = False) -> dict[str, Any]:
     return {"url": url_of(backend), "table": table, "strategy": backend.name.partition(" ")[2], "group": "g"}
 
 
+@pytest.mark.costly
 @each_shared_backend
 async def test_competing_workers_handle_each_attempt_once(backend: Backend, workers: list[WorkerProcess]) -> None:
     names = [str(number) for number in range(30)]

@@ -48,7 +48,7 @@ def check_verdicts(python, project, arguments=(), launcher=()):
 
 
 def test_every_wrong_handler_is_found_and_no_right_one_is_accused(project):
-    check_verdicts(crash_python(), project, **UNDER_COVERAGE)
+    check_verdicts(crash_python(), project)
 
 
 @pytest.mark.long
@@ -58,6 +58,7 @@ def test_the_verdicts_are_the_same_on_each_python(project, version, options):
     check_verdicts(crash_python(version), project, **options)
 
 
+@pytest.mark.long
 def test_job_sets_take_the_same_path_in_every_run(project):
     results = run_pytest(crash_python(), project, "test_sets.py")
 

@@ -157,7 +157,7 @@ def check_a_long_export(folder, sql, code, steps, slices=SLICES):
     assert sql("SELECT id FROM dead_run_export") == []
 
 
-@pytest.mark.every_case
+@pytest.mark.costly
 @pytest.mark.parametrize("code", WRITE_PAGE, ids=["trio", "def", "asyncio"])
 @pytest.mark.postgres
 def test_each_slice_is_inserted_once_despite_failures_and_a_crash(code, sql, tmp_path):

@@ -25,6 +25,7 @@ app.add(Job({name!r}, dict[str, object]))
 """
 
 
+@pytest.mark.costly
 @on_servers
 async def test_lines_arrive_with_their_key_and_headers_but_no_earlier_attempts(server, shop, tmp_path):
     job = shop.mails

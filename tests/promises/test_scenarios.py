@@ -54,11 +54,11 @@ ROUNDING = 0.01
 """The seconds by which a server's clock may shorten a delay."""
 
 
-def on_every_transport(*, long=None):
-    """Parametrize `transport`. The one that `long` names runs only under `--long`."""
+def on_every_transport(*, long=()):
+    """Parametrize `transport`. MySQL, for which MariaDB stands in, and what `long` names run only under `--long`."""
     marks = dict(TRANSPORTS)
-    if long is not None:
-        marks[long] = [*marks[long], pytest.mark.long]
+    for name in ("mysql", *long):
+        marks[name] = [*marks[name], pytest.mark.long]
     return pytest.mark.parametrize("transport", [pytest.param(name, marks=marks[name]) for name in marks])
 
 
@@ -155,7 +155,7 @@ async def process_manager(server, shop):
 
 
 @pytest.mark.slow
-@on_every_transport(long="pubsub")  # it takes 25 crashes, and half of them follow a pause of the library's
+@on_every_transport(long=["pubsub"])  # it takes 25 crashes, and half of them follow a pause of the library's
 async def test_one_job_that_kills_its_process_among_a_hundred(transport, server, shop):
     if limits.ENDS_WITH_ITS_PROCESS.applies_to(transport):
         pytest.skip(IMPOSSIBLE + limits.ENDS_WITH_ITS_PROCESS.sentence)
@@ -202,6 +202,7 @@ async def test_one_job_that_kills_its_process_among_a_hundred(transport, server,
         assert letter.failure.error_type == "HandlerCrashed"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("count", [pytest.param(None, id="fewer"), pytest.param(5000, marks=pytest.mark.long)])
 @on_every_transport()
 async def test_five_thousand_failing_jobs_ahead_of_healthy_ones(transport, server, shop, monkeypatch, caplog, *, count):

@@ -83,6 +83,7 @@ def test_dividing_is_even_and_wastes_nothing(seed):
         assert hungry == sorted(hungry, reverse=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_more_calls_run_than_the_largest_limit_allows(seed):
     rng = Random(seed)
@@ -117,6 +118,7 @@ def test_all_slots_are_used_and_every_holder_gets_some(seed):
     assert sum(used) / len(used) > 0.7 * min(limit.concurrency, sum(each.wanted for each in processes))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_turns_are_spaced_used_and_shared(seed):
     rng = Random(seed)

@@ -305,6 +305,7 @@ def test_a_key_that_is_ignored_is_found(monkeypatch: pytest.MonkeyPatch) -> None
     assert play(history).check == "equal_keys_take_turns"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "history",
     [

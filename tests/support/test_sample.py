@@ -11,13 +11,13 @@ from tests.support.sql_variants import BACKENDS
 OUTCOMES = ("ack", "retry", "drop", "dead letter")
 
 
-def chosen(*marks):
+def chosen(*marks, name="test"):
     """Return the backends and outcomes that remain of a test that has all their combinations."""
     items = {}
     for backend, outcome in product(BACKENDS, OUTCOMES):
         found = [*backend.marks, *marks]
         items[backend.id, outcome] = SimpleNamespace(
-            nodeid=f"test[{backend.id}-{outcome}]",
+            nodeid=f"{name}[{backend.id}-{outcome}]",
             callspec=SimpleNamespace(params={"variant": backend.id, "outcome": outcome}),
             iter_markers=found.__iter__,
         )
@@ -29,17 +29,28 @@ def chosen(*marks):
 def test_each_server_strategy_and_value_remains_and_quick_cases_all_do():
     on_servers = {(*name.split(" ", 1), outcome) for name, outcome in chosen() if "sqlite" not in name}
     servers, strategies, _ = map(set, zip(*on_servers, strict=True))
-    assert (servers, len(on_servers)) == ({"postgres", "mariadb", "mysql"}, 3)
+    assert len(on_servers) == 2
+    assert servers in ({"postgres", "mariadb"}, {"postgres", "mysql"})
     assert "row lock" in strategies, "SQLite has the other strategies, and all values"
     assert chosen() >= {*product(("sqlite lease", "sqlite advisory"), OUTCOMES)}
 
 
-def test_a_costly_test_has_one_case_for_each_transport():
-    assert sorted(name.replace("mariadb", "mysql").split()[0] for name, _ in chosen(pytest.mark.costly)) == [
-        "mysql",
-        "postgres",
-        "sqlite",
-    ]
+def servers_of(cases):
+    return {backend.split()[0] for backend, _ in cases}
+
+
+@pytest.mark.parametrize("marks", [[], [pytest.mark.costly]], ids=["plain", "costly"])
+def test_the_databases_take_turns_from_test_to_test(marks):
+    cases = set().union(*(chosen(*marks, name=f"test_{number}") for number in range(20)))
+    assert servers_of(cases) == {"sqlite", "postgres", "mariadb", "mysql"}
+
+
+def test_the_tests_of_their_dialect_run_on_both_mariadb_and_mysql():
+    assert servers_of(chosen(name="tests/sql/mysql/test_it.py::test_it")) >= {"mariadb", "mysql"}
+
+
+def test_a_costly_test_has_one_case_on_the_sql_databases():
+    assert len(chosen(pytest.mark.costly)) == 1
 
 
 def test_every_case_can_be_kept():

@@ -63,6 +63,7 @@ def longest_pause(times):
     return max(later - earlier for earlier, later in pairwise(times))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refusal", [OperationFailed, LinkRefused, LinkBroken])
 async def test_failing_to_receive_only_stops_new_deliveries(autojump_clock, refusal):
     server = Server()
@@ -93,6 +94,7 @@ async def test_a_plain_subscription_gives_up_after_the_outage_timeout(autojump_c
         await run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [1, 2], ids=["no free slot", "a free slot"])
 async def test_a_long_outage_is_tried_every_second_but_seldom_logged(autojump_clock, caplog, limit):
     server = Server()

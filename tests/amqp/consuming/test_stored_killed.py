@@ -76,6 +76,7 @@ async def fill(url: str, queue: str, bodies: list[str]) -> None:
             await broker.publisher(queue).publish(body.encode())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("point", range(1, len(POINTS) + 1), ids=[each.replace(" ", "-") for each in POINTS])
 async def test_kill_at_any_step_loses_nothing(
     embedded_server: tuple[EmbeddedBroker, str], tmp_path: Path, report_measurement: Callable[[str], None], point: int

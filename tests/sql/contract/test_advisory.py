@@ -23,7 +23,7 @@ from tests.support.sqlite_fixtures import KEY
 from tests.support.waiting import until
 from tests.support.wall_clock import since
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.costly]
 
 ONE_ATTEMPT = Policy(max_attempts=1, dead_letter="dead")
 each_dialect = backends("advisory")

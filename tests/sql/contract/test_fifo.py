@@ -24,6 +24,8 @@ from tests.support.sql_links import finish, order, settlement_for
 from tests.support.sql_variants import shorten_retry_delays
 from tests.support.waiting import PATIENCE, until
 
+pytestmark = pytest.mark.costly
+
 SERVER = [pytest.mark.postgres, pytest.mark.servers]
 MARKS: dict[str, list[pytest.MarkDecorator]] = {
     "lease": SERVER,
@@ -386,7 +388,6 @@ async def test_a_head_that_waits_for_another_consumer_is_not_reported(fifo, monk
 
 
 @for_variants()
-@pytest.mark.costly
 async def test_eight_workers_never_overlap_and_never_overtake(fifo: FifoTable) -> None:
     """Despite random retries and delays, each row in flight is the head of its group."""
     groups, count = tuple("abcd"), sized(fast=20, full=20, long=60)

@@ -14,6 +14,8 @@ from tests.support.sql_databases import sessions, terminate
 from tests.support.sql_variants import backends, cases
 from tests.support.waiting import PATIENCE, until
 
+pytestmark = pytest.mark.costly
+
 LOCK, UNLOCK = "SELECT pg_try_advisory_lock(hashtext(:key))", "SELECT pg_advisory_unlock(hashtext(:key))"
 LOCK_ROW, REFER_TO_ROW = "SELECT 1 FROM jobs WHERE id = %s FOR UPDATE", "INSERT INTO parts VALUES (%s)"
 PARTS = "CREATE TABLE parts (job bigint REFERENCES jobs (id) ON DELETE SET NULL)"
@@ -39,7 +41,6 @@ async def acknowledge(batch):
 @row_by_row
 @pytest.mark.parametrize("how", ["drain", "pause"])
 @pytest.mark.parametrize("first", [0, 300], ids=["first claim", "after a settlement"])
-@pytest.mark.costly
 async def test_stopping_during_a_slow_claim_uses_no_attempt(backend, how, first) -> None:
     sleep = backend.choose(postgres="PERFORM pg_sleep(0.1)", mysql="DO SLEEP(0.1)")
     backend.add(*[b"x"] * first, *[b"bad"] * 300)
@@ -114,7 +115,6 @@ async def test_rows_that_are_locked_during_the_handler_do_not_hold_up_their_batc
 
 @row_by_row
 @pytest.mark.parametrize("size", [1, 8])
-@pytest.mark.costly
 async def test_waiting_for_a_lock_that_a_trigger_needs_uses_no_attempt(backend, size, monkeypatch) -> None:
     handled = []
 

@@ -181,6 +181,7 @@ async def test_a_service_recovers_after_the_server_stops_or_crashes(
         assert "Traceback" not in caplog.text
 
 
+@pytest.mark.costly
 async def test_a_service_recovers_after_the_server_was_read_only(
     server: PrivateServer, caplog: pytest.LogCaptureFixture
 ) -> None:

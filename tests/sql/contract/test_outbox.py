@@ -33,6 +33,8 @@ from tests.support.outbox_fixtures import (
 from tests.support.postgres_tables import PostgresTables
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.fixture(params=BOTH)
 def tables(request: pytest.FixtureRequest, tmp_path: Path) -> RecordTables:

@@ -12,6 +12,8 @@ from settlement import Ack
 from tests.support.outbox_fixtures import BOTH, FakePublisher, RecordTables, answering, made, make_delivery
 from tests.support.waiting import PATIENCE
 
+pytestmark = pytest.mark.costly
+
 SQLITE, *SERVERS = BOTH
 
 

@@ -30,7 +30,7 @@ from tests.support.outbox_fixtures import (
 )
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.costly]
 
 NO_HEADERS = attrs.evolve(RECORDS, headers=None)
 on_sqlite = pytest.mark.parametrize("tables", BOTH[:1], indirect=True)

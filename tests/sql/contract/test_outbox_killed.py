@@ -14,6 +14,8 @@ import trio
 
 from tests.support.outbox_fixtures import BOTH, made
 
+pytestmark = pytest.mark.costly
+
 ROOT = Path(__file__).parents[3]
 KILLED = -9
 LONG = os.environ.get("SETTLEMENT_TESTS") == "long"

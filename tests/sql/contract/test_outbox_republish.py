@@ -24,6 +24,8 @@ from tests.faults.schedule import sized
 from tests.support.outbox_fixtures import BOTH, FINGERPRINT, FakePublisher, RecordTables, answering, made, make_delivery
 from tests.support.waiting import PATIENCE, until
 
+pytestmark = pytest.mark.costly
+
 ROOT = Path(__file__).parents[3]
 
 
@@ -242,7 +244,6 @@ trio.run(main)
 
 
 @pytest.mark.slow
-@pytest.mark.costly
 async def test_two_processes_send_each_record_once(tables: RecordTables, tmp_path: Path) -> None:
     tables.fill(130)
     tables.age()

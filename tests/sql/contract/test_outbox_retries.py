@@ -13,7 +13,7 @@ from settlement import Ack, Policy, Retry, RetryAfter
 from tests.support.outbox_fixtures import BOTH, RECORDS, FakePublisher, answering, made, make_delivery
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.costly]
 
 ORDERS = Table.standard("orders")
 on_sqlite = pytest.mark.parametrize("tables", BOTH[:1], indirect=True)

@@ -19,7 +19,7 @@ from links.sql import Outbox, OutboxTable, SqlBroker, Table
 from settlement import Ack, Delivery
 from tests.support.outbox_fixtures import BOTH, RECORDS, FakePublisher, RecordTables, answering, made, make_delivery
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.costly]
 
 
 @pytest.fixture(params=BOTH)

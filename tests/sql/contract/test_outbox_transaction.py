@@ -17,7 +17,7 @@ from tests.support.sql_variants import BACKENDS, ON_POSTGRES, Backend, serving
 from tests.support.sqlite_fixtures import Database
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.costly]
 
 
 class Shop:
@@ -134,7 +134,6 @@ async def test_a_mark_that_hangs_changes_no_verdict_and_blocks_no_shutdown(
     assert "not marked as processed, so it may be republished: the database did not respond" in caplog.text
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("shop", ON_POSTGRES, indirect=True)
 async def test_a_duplicate_waits_for_as_long_as_the_commit_runs(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     await shop.order(duplicates=1)

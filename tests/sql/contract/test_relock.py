@@ -26,6 +26,8 @@ from tests.support.sql_variants import (
 )
 from tests.support.waiting import PATIENCE, until
 
+pytestmark = pytest.mark.costly
+
 
 async def queue_a_rival(backend: Backend, nursery: trio.Nursery, change: str) -> None:
     """Start a transaction that runs `change` as soon as the claim's transaction ends.

@@ -17,6 +17,8 @@ from tests.support.row_classes import Attrs, Data, amounts
 from tests.support.sql_links import open_link
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.costly
+
 
 class OrdersTable:
     """The queue table `orders`, on SQLite or PostgreSQL."""
