@@ -78,7 +78,7 @@ class Shop:
         calls: By the name of a task, its calls in this process.
     """
 
-    def __init__(self, broker, prefix, journal):
+    def __init__(self, broker, prefix, journal, grace=0):
         self.prefix = prefix
         self.journal = journal
         self.seconds_of_work = 0
@@ -88,8 +88,7 @@ class Shop:
         self.images = Job(f"{prefix}_images", Task)
         self.postings = Job(f"{prefix}_postings", Task, ordered="ordered" in broker.job_options)
         self.jobs = (self.mails, self.images, self.postings)
-        # A slow job outlasts any grace period, so none is waited for. A busy machine must not cut the closing short.
-        self.app = App(broker, grace=0, close_timeout=PATIENCE)
+        self.app = App(broker, grace=grace, close_timeout=PATIENCE)  # a busy machine must not cut the closing short
         self.app.handle(self.mails)(self._handle)
         self.app.handle(self.images, concurrency=CONCURRENCY)(self._handle)
         self.app.handle(self.postings, concurrency=CONCURRENCY)(self._handle)

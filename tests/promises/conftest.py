@@ -32,10 +32,16 @@ def server(transport, request, monkeypatch):
 
 
 @pytest.fixture
-async def shop(server, tmp_path):
+def grace():
+    """The shop's grace period. A slow job outlasts any, so by default none is waited for."""
+    return 0
+
+
+@pytest.fixture
+async def shop(server, tmp_path, grace):
     """The application, with queue names that no other test has."""
     async with server.serving():
-        shop = Shop(server.broker(), f"shop_{uuid.uuid4().hex[:12]}", Journal(tmp_path / "journal"))
+        shop = Shop(server.broker(), f"shop_{uuid.uuid4().hex[:12]}", Journal(tmp_path / "journal"), grace)
         for job in shop.jobs:
             await server.prepare(job)
         yield shop
