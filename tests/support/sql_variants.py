@@ -82,7 +82,8 @@ def backends(*words: str, long: Sequence[str] = ("mysql",)) -> pytest.MarkDecora
     """Parametrize `variant` over the backends whose name contains one of `words`, or over all of them.
 
     Those whose name contains a word in `long` run only under `--long`. By default that is MySQL, for which
-    MariaDB stands in: "mysql" does not match it. Pass `long=()` if the two may differ in what the test checks.
+    MariaDB stands in: "mysql" does not match it. Pass `long=()` if the two may differ in what the test checks. A plain
+    `tests/run` still runs only one of them, unless the test is marked `every_case`.
     """
     selected = _select(words or [""], long)
     return pytest.mark.parametrize("variant", [pytest.param(name, marks=marks) for name, marks in selected])
