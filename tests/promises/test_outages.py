@@ -93,7 +93,7 @@ class Scene:
         worker = self.worker
         styles = [style for style in worker.jobs if style != "transaction"]
         assert worker.count("finished") == Counter((style, message) for style in styles for message in messages)
-        assert {call.attempt for call in worker.calls} == {1}
+        assert [call for call in worker.calls if call.attempt != 1] == []
         assert sum(self.server.dead_letters(job) for job in worker.jobs.values()) == 0
         if "transaction" in worker.jobs:
             assert sorted(self.server.effects()) == sorted(messages)
@@ -167,4 +167,4 @@ async def test_a_dropped_table_stops_only_its_own_job(transport, fault, server):
         await scene.work_off()
     assert worker.count("interrupted") == {}
     assert set(worker.count("finished").values()) == {1}
-    assert {call.attempt for call in worker.calls} == {1}
+    assert [call for call in worker.calls if call.attempt != 1] == []
