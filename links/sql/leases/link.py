@@ -95,8 +95,9 @@ class LeaseLink(SqlLink[R]):
             context, store, rows, losses, self.aside, until_answering=until_answering
         )
         releases = self._releases = LeaseReleases(context, store, submissions, rows, self.aside)
+        lost_claims = self._lost_claims = LostClaims(store, submissions, rows, context.schedule.wake)
         renewals = self._renewals = LeaseRenewals(
-            store, submissions, rows, self.aside, transactions=transactions, releases=releases
+            store, submissions, rows, self.aside, transactions=transactions, releases=releases, lost_claims=lost_claims
         )
         self._settler = LeaseSettler(
             self,
@@ -109,7 +110,6 @@ class LeaseLink(SqlLink[R]):
             claim_ahead=self._claim_ahead,
             settled=self._on_settled,
         )
-        self._lost_claims = LostClaims(store, submissions, rows, context.schedule.wake)
         self.settle_alone = rows.with_transactions
         self._turns = _new_turns(context.spec)
         self._late_claims = LateClaims()

@@ -1,4 +1,4 @@
-"""Give rows their attempts back if the reply to their claim was lost with its connection.
+"""Give rows their attempts back if the reply to their claim or renewal was lost with its connection.
 
 Such a claim may have committed. Its rows are then leased and have used an attempt, but no handler has seen them. The
 link does not know their ids, only roughly when their leases end. Other workers' leases end at such times too, so no row
@@ -13,6 +13,11 @@ therefore, a worker that was killed at that same moment gets an attempt back too
 For example, a claim is sent at 0 s with a lease of 30 s, and its connection is reset. At 1 s the query finds rows 7 and
 8, whose leases end at about 30 s. Row 8 is another worker's, which renews it at 10 s. At 28.5 s only row 7 still has
 its token, and is released.
+
+A renewal whose reply was lost leaves the same doubt, because it may have given its rows tokens that the link does not
+know. If their handlers are then cancelled, the releases find no rows. The attempt number does not show whose lease a
+row has by then, since another worker may have given the attempt back and claimed the row. So these rows are found and
+released in the same way.
 
 This is tried once, apart from lost connections. If it fails, that is logged, and the rows return when their leases end.
 """
@@ -47,9 +52,9 @@ _CLOCK_ERROR: Final = 1.0
 
 
 class LostClaims:
-    """The claims of one link that may have leased rows without its knowledge. Times are by `time.monotonic`.
+    """The claims and renewals of one link that may have leased rows without its knowledge.
 
-    `wake` is called when rows have been released.
+    Times are by `time.monotonic`. `wake` is called when rows have been released.
     """
 
     def __init__(
@@ -79,7 +84,7 @@ class LostClaims:
         return bool(self._found) and min(self._found.values()) <= time.monotonic()
 
     def note(self, submission: Submission[Any]) -> None:
-        """Note that a submission has lost its connection while it may have been claiming rows."""
+        """Note that a submission has lost its connection while it may have been claiming or renewing rows."""
         queue = self._store.queue
         if submission.started_at is None or queue.table.attempt is None or "claim" in queue.spec.custom:
             return
@@ -127,8 +132,7 @@ class LostClaims:
     async def _release_due(self) -> None:
         now = time.monotonic()
         due = [token for token, release_at in self._found.items() if release_at <= now][:MAX_WRITTEN]
-        rows = self._rows
-        if tokens := [token for token in due if token.id not in rows.held and token.id not in rows.owed]:
+        if tokens := [token for token in due if not self._is_looked_after(token)]:
             # With coarse timestamps, a repeat could meet another consumer's equal token, and end that lease.
             is_precise = self._store.queue.statements.lease.time.precise
             if not is_precise:
@@ -136,12 +140,17 @@ class LostClaims:
             if released := await self._run(partial(self._release, tokens), idempotent=is_precise):
                 self._wake()
                 self._store.queue.warn(
-                    "%s: %d row(s) may have been claimed just as the connection was lost, and have waited for their "
-                    "leases to end; they are now released without using an attempt",
+                    "%s: %d row(s) may have been claimed or renewed just as the connection was lost, and have waited "
+                    "for their leases to end; they are now released without using an attempt",
                     self._store.queue.spec.subscription,
                     len(released),
                 )
         self._forget(due)
+
+    def _is_looked_after(self, token: Token) -> bool:
+        """Return whether the link still works on a token's row, or is about to release it with that same token."""
+        owed = self._rows.owed.get(token.id)
+        return token.id in self._rows.held or (owed is not None and owed.token == token)
 
     def _forget(self, tokens: Collection[Token]) -> None:
         for token in tokens:
@@ -159,8 +168,8 @@ class LostClaims:
         disconnected = isinstance(submission.error, ConnectionBroken)
         if submission.error is not None and not (disconnected and idempotent):
             queue.warn(
-                "%s: could not undo a claim that was cut off by a lost connection; any rows that it has claimed return "
-                "when their leases end, and may have used an attempt: %s",
+                "%s: could not undo a claim or a renewal that was cut off by a lost connection; any rows that it has "
+                "left behind return when their leases end, and may have used an attempt: %s",
                 queue.spec.subscription,
                 submission.error,
             )

@@ -12,6 +12,7 @@ from links.abc import Received
 from links.errors import LinkError, OperationFailed
 from links.sql.connections.submissions import Submission
 from links.sql.consuming.set_aside import SetAside, Step
+from links.sql.leases.lost_claims import LostClaims
 from links.sql.leases.releases import LeaseReleases
 from links.sql.leases.rows import LeasedRows, State, row_of
 from links.sql.leases.store import LeaseStore
@@ -37,6 +38,7 @@ class LeaseRenewals:
         *,
         transactions: LeaseTransactions,
         releases: LeaseReleases,
+        lost_claims: LostClaims,
     ) -> None:
         self._store = store
         self._submissions = submissions
@@ -44,6 +46,7 @@ class LeaseRenewals:
         self._aside = aside
         self._transactions = transactions
         self._releases = releases
+        self._lost_claims = lost_claims
         self._row_waited = store.queue.row_may_have_waited
         self._pause = min(TIMING.settlement_slice, store.duration / _TRIES_PER_LEASE)
         self._repeating = self._closed = False
@@ -137,7 +140,10 @@ class LeaseRenewals:
         rows = self._rows
         results = extend.results.copy()  # the thread of an abandoned submission may still change them
         extended = {each: extend.renewed[each] for each, failure in results.items() if failure is None}
-        rows.doubt(in_doubt(submission))
+        unsure = [each for each in in_doubt(submission) if each not in extended]
+        rows.doubt(unsure)
+        if unsure and not self._transactions.dialect.single_writer:
+            self._lost_claims.note(submission)
         rows.renewed(extend.tokens | extended, extended, submission.started_at or 0.0)
         rows.move([each for each, failure in results.items() if isinstance(failure, GONE)], State.ENDED)
         for received in extended:

@@ -34,6 +34,27 @@ def is_disconnected(runtime):
     return any(problem.operation == "the connection" for problem in runtime.health().problems)
 
 
+def has_expired_lease(site):
+    now = site.backend.choose(postgres="now()", mysql="UTC_TIMESTAMP(6)")
+    return site.run(f"SELECT 1 FROM work WHERE locked_until < {now}")  # noqa: S608 -- a constant
+
+
+def lose_the_reply_to_a_renewal(network, monkeypatch):
+    """Let the next renewal commit, and begin an outage before the worker has learnt its result."""
+    write = Extend._write
+    token = trio.lowlevel.current_trio_token()
+
+    async def lose_the_reply(self, session, batch):
+        monkeypatch.setattr(Extend, "_write", write)
+        await write(self, session, batch)
+        token.run_sync_soon(network.refuse)
+        token.run_sync_soon(network.cut)
+        while True:
+            await session.execute("SELECT 1")
+
+    monkeypatch.setattr(Extend, "_write", lose_the_reply)
+
+
 @on_servers
 @pytest.mark.parametrize("lease", ["valid", "expired"])
 async def test_an_outcome_is_settled_after_a_renewal_whose_reply_was_lost(site, monkeypatch, lease):
@@ -48,18 +69,7 @@ async def test_an_outcome_is_settled_after_a_renewal_whose_reply_was_lost(site, 
         monkeypatch.setattr(job.source, "renewal", lambda: next(renewals, 200.0))
         monkeypatch.setattr("actors.session.lease_keeper._RETRY_INTERVAL", 200.0)
         app = App(broker)
-        write = Extend._write
-
-        async def lose_the_reply(self, session, batch):
-            monkeypatch.setattr(Extend, "_write", write)
-            await write(self, session, batch)
-            token.run_sync_soon(network.refuse)
-            token.run_sync_soon(network.cut)
-            while True:
-                await session.execute("SELECT 1")
-
-        token = trio.lowlevel.current_trio_token()
-        monkeypatch.setattr(Extend, "_write", lose_the_reply)
+        lose_the_reply_to_a_renewal(network, monkeypatch)
 
         @app.handle(job)
         async def work(_delivery):
@@ -74,6 +84,39 @@ async def test_an_outcome_is_settled_after_a_renewal_whose_reply_was_lost(site, 
             network.admit()
             await runtime.wait_for("work", acked=1, in_flight=0, within=PATIENCE)
     assert (runtime.ledger("work").received, site.bodies()) == (1, [])
+
+
+@on_servers
+@pytest.mark.parametrize("outage_ends", ["after the cancellation", "after the renewed lease"])
+async def test_a_job_that_is_cancelled_after_a_renewal_whose_reply_was_lost_uses_no_attempt(
+    site, monkeypatch, outage_ends
+):
+    """The renewal has changed the token, so the row cannot be released with the one that the worker knows."""
+    monkeypatch.setattr(TIMING, "reconnect", 0.2)
+    monkeypatch.setattr(TIMING, "reconnect_interval", 0.1)
+    monkeypatch.setattr("links.sql.leases.lost_claims._LAST_PART", 0.3)  # for a busy machine
+    attempts = []
+    async with faulty_network("127.0.0.1", urlsplit(site.url).port) as network:
+        app = App(SqlBroker(network.url(site.url)))
+        job = Job("work", int)
+        lose_the_reply_to_a_renewal(network, monkeypatch)
+
+        @app.handle(job, concurrency=1, lease=3)  # A busy job has no claim under way, which could be lost too.
+        async def work(delivery):
+            try:
+                if not attempts:
+                    await trio.sleep_forever()
+            finally:
+                attempts.append(delivery.attempt)
+
+        async with app.open(create=True):
+            await app.publish(job, 1)
+            await until(lambda: attempts)
+            if outage_ends == "after the renewed lease":
+                await until(lambda: has_expired_lease(site))
+            network.admit()
+            await until(lambda: not site.bodies())
+    assert attempts == [1, 1]
 
 
 @on_servers
@@ -122,8 +165,7 @@ async def test_a_claim_whose_reply_is_lost_uses_no_attempt_and_spares_other_work
         async with app.open():
             await until(lambda: lost)
             if outage != "none":
-                now = site.backend.choose(postgres="now()", mysql="UTC_TIMESTAMP(6)")
-                await until(lambda: site.run(f"SELECT 1 FROM work WHERE locked_until < {now}"))  # noqa: S608 -- a constant
+                await until(lambda: has_expired_lease(site))
                 network.admit()
             await until(lambda: calls[-1][0] == "lost")
             release.set()
