@@ -137,7 +137,7 @@ def test_a_long_run_does_the_work_of_every_part_once(checkout):
     assert checkout.work("--long") == sum(work.values(), Counter())
     assert work.pop("lint") == {"mypy": 1}
     assert work.pop("rounds") == {("fast", "", "not servers and not slow and not long", ""): 10}
-    assert work.pop("mysql-8.0") == {("full", "8.0.33", "mysql and not long", ""): 1}
+    assert work.pop("mysql-8.0") == {("long", "8.0.33", "mysql", "-k"): 1}
     assert work == {part: {("long", "", "", f"--part={part}"): 1} for part in work}
     command = [sys.executable, "-m", "pytest", "--help"]
     usage = subprocess.check_output(command, cwd=ROOT, text=True, timeout=120)
@@ -166,7 +166,7 @@ sys.exit(pytest.main(["--collect-only", "-qqq", "-p", "no:cacheprovider"], [Part
 @pytest.mark.long
 def test_every_test_is_in_exactly_one_part(checkout, tmp_path):
     """Collecting takes a quarter of a minute, so all parts select from one collection."""
-    parts = [run[3].removeprefix("--part=") for run in checkout.work("--long").elements() if run[0] == "long"]
+    parts = [run[3].removeprefix("--part=") for run in checkout.work("--long").elements() if run[:2] == ("long", "")]
     command = [sys.executable, "-c", COLLECT, tmp_path / "found.json", *parts]
     subprocess.run(command, cwd=ROOT, env={**os.environ, "SETTLEMENT_TESTS": "long"}, check=True, timeout=600)
     found = json.loads((tmp_path / "found.json").read_text())
