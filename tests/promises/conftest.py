@@ -32,9 +32,9 @@ def server(transport, request, monkeypatch):
 
 
 @pytest.fixture
-def grace():
-    """The shop's grace period. A slow job outlasts any, so by default none is waited for."""
-    return 0
+def grace(request, transport):
+    """The shop's grace period, which a test can set by transport. A slow job outlasts any, so the default is none."""
+    return getattr(request, "param", {}).get(transport, 0)
 
 
 @pytest.fixture

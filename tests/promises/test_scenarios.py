@@ -248,13 +248,13 @@ def early_retries(shop, task):
     return [later for earlier, later in pairs if earlier.failed and later.started < earlier.failed + wait]
 
 
-@pytest.mark.parametrize("grace", [PATIENCE], ids=["grace"])
+@pytest.mark.parametrize("grace", [{"pubsub": PATIENCE}], ids=["grace"], indirect=True)
 @on_every_transport()
 async def test_ten_deploys_while_retries_and_delayed_jobs_wait(transport, server, shop, monkeypatch, caplog):
     """The far tasks wait through every deploy, however slow the machine is. The near ones also come to their end.
 
-    The deploys have a grace period. Without one, they could cancel Pub/Sub's relay after its publish, which would then
-    be repeated.
+    Only on Pub/Sub do the deploys have a grace period. Without one, they could cancel the relay after its publish,
+    which would then be repeated.
     """
 
     def delay_of_its_group(_backoff, delivery, _error=None):
