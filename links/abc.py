@@ -124,8 +124,9 @@ class Received(Generic[R]):
         claim: An object shared by deliveries that one commit settles. A batch never mixes claims. After the first such
             delivery, `Link.receive` is called only with room for a whole batch. None if the delivery is settled
             independently.
-        interrupted: Whether a drain's grace period ended during an attempt that should be given back. That is any
-            attempt of an `App`'s job, and otherwise the message's last attempt or a later one.
+        interrupted: Whether a drain's grace period ended, or another delivery of the batch lost its lease, during an
+            attempt that should be given back. That is any attempt of an `App`'s job, and otherwise the message's last
+            attempt or a later one.
         lapsed: Whether the runtime has stopped the work on this delivery, because its lease could not be renewed in
             time. It is set only on a link that `keeps_leases`.
         sent_with: Private state of the runtime, for a settlement that the broker has yet to confirm.

@@ -67,7 +67,10 @@ class BatchWorker(Worker):
         held = [*readable]
         called = await self._call(self._subscription.handler, [*readable.values()], held)
         if called is None:
-            await self._release(held)  # one lost lease cancels the batch, so release the others now
+            # One lost lease cancels the batch, as when that message is deleted. The others have not failed.
+            if self._keeper is not None:
+                self._in_flight.spare(each for each in held if not each.lapsed)  # The link judges those that lapsed.
+            await self._release(held)
             await self._apply_outcomes(undecodable)
             return
 

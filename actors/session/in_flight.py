@@ -17,7 +17,7 @@ its ledger entry. Only the methods of `InFlight` change a delivery's state:
 from __future__ import annotations
 
 import math
-from collections.abc import KeysView, Sequence
+from collections.abc import Iterable, KeysView, Sequence
 from typing import Any, Protocol
 
 from actors.messages import AwaitingConfirmation
@@ -45,8 +45,8 @@ class Holder(Protocol):
 class InFlight:
     """The table of a link session's deliveries that have no final status yet, and of who has each.
 
-    `default_status` is the final status of a delivery that is never settled. `spared_from` is the first attempt that a
-    drain gives back if it interrupts the delivery, or None if it gives back none.
+    `default_status` is the final status of a delivery that is never settled. `spared_from` is the first attempt that is
+    given back if the delivery is interrupted, as by a drain, or None if none is.
     """
 
     def __init__(
@@ -106,7 +106,11 @@ class InFlight:
 
     def interrupt(self) -> None:
         """Note that a drain's grace period is over, and mark the deliveries whose attempts are to be given back."""
-        for received in self._states:
+        self.spare(self._states)
+
+    def spare(self, deliveries: Iterable[Received[Any]]) -> None:
+        """Note that these deliveries are cut short through no fault of theirs, so their attempts may be given back."""
+        for received in deliveries:
             received.interrupted = received.delivery.attempt >= self._spared_from
 
     def hand_over(self, received: Received[Any], holder: Holder) -> bool:

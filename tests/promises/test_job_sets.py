@@ -280,6 +280,27 @@ async def test_cancelling_deletes_running_and_nested_members_and_nothing_else(ap
 
 
 @with_sets
+async def test_cancelling_a_set_costs_the_rest_of_a_batch_no_attempt(app, server):
+    attempts = []
+
+    @app.handle(PART, size=2, wait=UNTIL_FULL, concurrency=1, lease=3)
+    async def parts(batch):
+        attempts.extend(each.attempt for each in batch if each.member_of == "kept")
+        if any(each.member_of == "cancelled" for each in batch):
+            await trio.sleep_forever()
+
+    async with app.open(create=True):
+        await app.publish(PART, "", member_of="kept")
+        await app.publish(PART, "", member_of="cancelled")
+        await until(lambda: attempts)
+        await app.job_set("cancelled").cancel()
+        await app.publish(PART, "fills the next batch", member_of="other")
+        await until_empty(server, PART)
+
+    assert attempts == [1, 1]
+
+
+@with_sets
 async def test_cancelling_an_inner_set_ends_its_part_in_the_outer_one(app, server):
     closed = closing(app, CLOSE, INNER)
     app.add(PART)
