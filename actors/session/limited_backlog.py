@@ -24,7 +24,6 @@ from actors.session.serial import SerialKeys
 from actors.session.services import Services
 from actors.supervision.share import Demand
 from links.abc import Received
-from settlement.circuit import Phase
 from settlement.shares import TICK
 
 __all__ = ["LimitedBacklog"]
@@ -48,6 +47,7 @@ class LimitedBacklog(Backlog):
         super().__init__(spreads=False, throttle=services.throttle, batch_size=size, keys=keys)
         self._max_waking = 1  # A second worker would usually find the limit full.
         self._admission = services.admission
+        self._breaker = services.breaker
         self._drain = services.drain
         self._rate = services.subscription.rate
         rates = [self._rate, *(share.limit.rate for share in services.admission.shares)]
@@ -181,7 +181,8 @@ class LimitedBacklog(Backlog):
         throttle = self._throttle
         if not throttle.stopped:
             return self.idle_workers
-        return int(throttle.phase is Phase.PROBING and not throttle.paused)
+        # While a probe runs, a further message would only take its key's turn from other processes, and be released.
+        return int(self._breaker is not None and self._breaker.circuit.wants_probe and not throttle.paused)
 
     def _calls_by_own_rate(self, now: float, ahead: float) -> float:
         """Return how many calls the subscription's own `rate` allows within `ahead` seconds."""

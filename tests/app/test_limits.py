@@ -508,6 +508,20 @@ async def test_a_probe_waits_for_the_limit(autojump_clock):
     assert fleet.peak["one"] == 1
 
 
+async def test_a_job_takes_no_turns_of_its_keys_while_another_job_probes_their_breaker(autojump_clock):
+    breaker = Breaker(on=OSError, after=1, wait=5)
+    fleet = Fleet(1)
+    fleet.handle(A, [], 20, outcome=raise_once(), breaker=breaker)
+    fleet.handle(FAIR, TENANT, breaker=breaker)
+    fleet.fill(A, 1)
+    async with fleet.open():
+        await trio.sleep(30)
+        assert len(fleet.times(A)) == 2
+        await fleet.apps[0].publish(FAIR, 1, key="tenant")
+        await fleet.runtimes[0].wait_for("fair", acked=1, within=60)
+        assert fleet.released(FAIR) <= 1
+
+
 async def test_the_suspect_of_a_crash_waits_for_the_limit_without_being_released(autojump_clock):
     job = Job("ranked", int, priority=True)
     fleet = Fleet(1)
