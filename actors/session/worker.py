@@ -465,9 +465,11 @@ class Worker:
             raise error
 
     def _wrapped(self, handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
-        """Wrap the handler in the time limit, the breaker's reports, the check of a job set, and limits' slots."""
+        """Wrap the handler in the time limit, the check of a job set, the breaker's reports, and limits' slots."""
         limited = self._with_time_limit(named_in_log(self._subscription.name, handler))
-        return self._with_slots(when_set_has_ended(self._with_breaker(limited), self._source, self._recorder))
+        checked = when_set_has_ended(limited, self._source, self._recorder)
+        # The check waits for the server. The breaker must know of the call by then, or it would admit another.
+        return self._with_slots(self._with_breaker(checked))
 
     def _with_slots(self, handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
         """Make each call occupy a slot of the job's limits. A call in a thread is waited for, even if cancelled."""

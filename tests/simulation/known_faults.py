@@ -135,6 +135,15 @@ UNRELEASED = {
         ("publish", {"count": 9, "result": "crash", "slows": "vendor"}),
         ("break_link", {"then": 2}),
     ])),
+    "a closing job becomes a second probe": ("an_open_breaker_starts_only_a_probe", History(177, 1, [
+        ("start", {"queues": "ab", "lease": 60, "breaker": True}),
+        ("start", {"worker": 2, "queues": "b", "breaker": True, "ticks": 8}),
+        ("publish", {"result": "refused", "times": 99}),
+        ("publish", {"queue": "b", "then": 700, "ticks": 2}),
+        ("run_now", {}),
+        ("open_set", {"count": 0}),
+        ("publish", {"queue": "b", "seconds": 1000, "ticks": 5}),
+    ])),
 }
 # fmt: on
 
