@@ -266,6 +266,8 @@ def further_turns(world: World, consumer: Consumer, since: float) -> int:
 def overdue(world: World, consumer: Consumer, since: float, extra: float = 0) -> bool:
     """Whether no handler has started for longer than the batch's wait and the rate limit explain."""
     options, since = consumer.worker.options, max(since, consumer.last_start)
+    if options.size > 1:
+        since = max(since, consumer.last_parked)
     allowed = SOON + extra + (options.wait if options.size > 1 else 0) + options.size / (options.rate or math.inf)
     excess = world.next_time - since - allowed
     if excess <= 0:

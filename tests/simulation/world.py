@@ -139,6 +139,8 @@ class Consumer:
     last_start: float = -math.inf
     last_end: float = -math.inf
     """When a delivery last left it."""
+    last_parked: float = -math.inf
+    """When it last parked a closing job. That parks the whole batch, and the next one has to be collected anew."""
     served: Counter[str] = attrs.Factory(Counter)
     """The server's counts of deliveries and of settlement actions."""
     announced: Any = "attaching" if HAS_STATES else None
@@ -681,5 +683,7 @@ class World:
             if visit.consumer is not None:
                 visit.consumer.held.remove(visit)
                 visit.consumer.last_end = now()
+                if self.has_sets and action == "PutBack" and entry.verb.delay == settlement.outcomes.PARKED.delay:
+                    visit.consumer.last_parked = now()
                 visit.consumer.served[action] += 1
                 visit.consumer.served["postponed"] += action == "PutBack" and entry.verb.delay > 0
