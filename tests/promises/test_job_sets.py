@@ -350,6 +350,31 @@ async def test_parking_is_no_call_of_the_handler(app, server, options, caplog):
     assert server.dead_letters(CLOSE) == 0
 
 
+@with_sets
+async def test_a_breaker_has_one_probe_although_closing_jobs_check_their_sets_first(app, server):
+    breaker = Breaker(OSError, after=1, wait=0.2)
+    phases_at_start = []
+
+    async def close(delivery):
+        phases_at_start.append(runtime.statistics()[CLOSE.name].breaker)
+        if len(phases_at_start) == 1:
+            raise OSError("the service is down")
+        for _ in range(5):  # This outlasts any check that began beside this call's own.
+            await app.job_set(delivery.after).progress()
+
+    app.add(PART)
+    app.handle(CLOSE, breaker=breaker, concurrency=2)(close)
+    app.handle(INNER, breaker=breaker, concurrency=2)(close)
+    async with app.open(create=True) as runtime:
+        await app.publish(CLOSE, "", after="first")
+        await until(lambda: phases_at_start)
+        await app.publish(CLOSE, "", after="second")
+        await app.publish(INNER, "", after="third")
+        await until_empty(server, CLOSE, INNER)
+
+    assert phases_at_start.count("probing") == 1
+
+
 @pytest.mark.parametrize("transport", [pytest.param("memory", marks=TRANSPORTS["memory"])])
 async def test_a_slow_check_of_the_set_does_not_count_towards_within(app, monkeypatch, autojump_clock):
     closed = closing(app, CLOSE, within=1, max_attempts=1)
