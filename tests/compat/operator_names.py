@@ -9,7 +9,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import chdir
-from functools import cache
+from functools import cache, partial
 
 import click
 import httpx  # noqa: ASYNC127 -- the client that the tests lock
@@ -84,29 +84,34 @@ def output(name: str, *options: str, target: str = "__main__:app") -> Iterator[s
         yield from keys(f"key {prefix}:", [json.loads(line) for line in text.splitlines()])
 
 
-async def monitored() -> list[str]:
-    registry, subscription = CollectorRegistry(), app(reject)
-    metrics, publisher = Metrics(registry=registry), subscription.source.broker.publisher(JOBS)
-    status = StatusApp(metrics=metrics, depth_interval=0.01)
-    schedules = [Schedule("yearly", 366 * 86400, publisher)]
-    client = httpx.AsyncClient(transport=httpx.ASGITransport(status), base_url="http://localhost")
-    async with client, open_runtime(subscription, schedules=schedules, instruments=[metrics, status]) as runtime:
-        await publisher.publish(b"dead")
-        await runtime.wait_for("jobs", dead_lettered=1, within=30)
-        with trio.fail_after(30):
-            while not all(family.samples for family in registry.collect()):  # the queues are being counted
-                await trio.sleep(0.01)
-        names = [
-            f"{family.type} {sample.name} {sorted(sample.labels)} {sample.labels.get('status', '')}".rstrip()
-            for family in registry.collect()
-            for sample in family.samples
-        ]
+async def served(registry: CollectorRegistry, status: StatusApp) -> list[str]:
+    """Return the metrics, the routes and their JSON keys, once every metric has a sample."""
+    with trio.fail_after(30):
+        while not all(family.samples for family in registry.collect()):  # the queues are being counted
+            await trio.sleep(0.01)
+    names = [
+        f"{family.type} {sample.name} {sorted(sample.labels)} {sample.labels.get('status', '')}".rstrip()
+        for family in registry.collect()
+        for sample in family.samples
+    ]
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(status), base_url="http://localhost") as client:
         for route in ROUTES:
             response = await client.get(route)
             kind = response.headers["content-type"].partition(";")[0]
             names.append(f"route {route} {response.status_code} {kind}")
             names += keys(f"key {route}:", response.json() if kind == "application/json" else None)
     return names
+
+
+async def monitored() -> list[str]:
+    registry, subscription = CollectorRegistry(), app(reject)
+    metrics, publisher = Metrics(registry=registry), subscription.source.broker.publisher(JOBS)
+    status = StatusApp(metrics=metrics, depth_interval=0.01)
+    schedules = [Schedule("yearly", 366 * 86400, publisher)]
+    async with open_runtime(subscription, schedules=schedules, instruments=[metrics, status]) as runtime:
+        await publisher.publish(b"dead")
+        await runtime.wait_for("jobs", dead_lettered=1, within=30)
+        return await served(registry, status)
 
 
 async def leave_a_retry() -> None:
@@ -131,6 +136,49 @@ def output_about_jobs() -> Iterator[str]:
         yield from output(*line, target="__main__:shop")
 
 
+def gallery(handler=reject, instruments=()):
+    """Return an `App` with a limit and the jobs of a set."""
+    application = actors.App(SqlBroker("sqlite:///db"), instruments=instruments, grace=0)
+    photos = actors.Job("photos", int, member=True, unique_key=True)
+    application.handle(photos, limited_by=[actors.Limit("storage", concurrency=2)])(handler)
+    application.handle(actors.Job("albums", int, closing=True))(reject)
+    application.schedule(photos, 366 * 86400, 0)
+    return application
+
+
+async def monitored_during_a_limited_call() -> list[str]:
+    """Dead-letter the first photo, and return what is served while the second one is being handled."""
+    running = trio.Event()
+
+    async def handler(delivery):
+        if delivery.message == 2:
+            running.set()
+            await trio.sleep_forever()
+        return await reject(delivery)
+
+    registry = CollectorRegistry()
+    metrics = Metrics(registry=registry)
+    status = StatusApp(metrics=metrics, depth_interval=0.01)
+    async with gallery(handler, [metrics, status]).open():
+        with trio.fail_after(30):
+            await running.wait()
+        return await served(registry, status)
+
+
+def names_of_limits_and_sets() -> Iterator[str]:
+    run = partial(output, target="__main__:gallery")
+    yield from run("create")
+    yield from run("publish", "-s", "photos", "1", "--member-of", "album")
+    yield from run("publish", "-s", "photos", "2", "--member-of", "album")
+    yield from run("publish", "-s", "albums", "1", "--after", "album")
+    yield from trio.run(monitored_during_a_limited_call)
+    yield from run("stats")
+    yield from run("jobs list")
+    yield from run("jobs show", "-s", "albums", "1")
+    yield from run("dead list")
+    yield from run("dead show", "-s", "photos", "1")
+
+
 def main() -> None:
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         names = {*arguments("trio-settlement", command), *output("check"), *output("create"), *trio.run(monitored)}
@@ -146,6 +194,8 @@ def main() -> None:
             names.update(output("cancel-ticks", "yearly"))
         if "jobs" in command.commands:  # since version 0.4.0
             names.update(output_about_jobs())
+        if "publish" in command.commands:  # since version 0.5.0
+            names.update(names_of_limits_and_sets())
         names.update(output("run"))  # until it handles the replayed message
     sys.stdout.writelines(f"{name}\n" for name in sorted(names))
 

@@ -9,9 +9,11 @@ Format 1 is what 3d93e6e writes. Format 2, from e3fbd54, adds standard tables, `
 receipts and the broker of a stored delay. Format 3, from 7aeceff, adds inbox records, the ids that `forward` makes,
 unique keys, priorities, ordered tables and schedule ticks. Format 4, from a6c91892, adds what an `App` stores: the
 tables of its jobs, their JSON bodies, dead letters and ticks. Format 5, from version 0.4.0, adds the cause of a retry
-and the table of paused jobs.
+and the table of paused jobs. Format 6, from version 0.5.0, adds job sets, limits, fair tables and the worker in a
+failure record.
 """
 
+import socket
 import sqlite3
 import sys
 import tempfile
@@ -384,7 +386,63 @@ async def write_pauses(url: str, database: sqlite3.Connection) -> None:
     await pauses.pause(shop_jobs().exports)
 
 
+# --- format 6
+
+ALBUM = "Album \N{SNOWMAN}"
+HOST = "worker-1"
+
+
+def album_jobs() -> SimpleNamespace:
+    return SimpleNamespace(
+        photos=actors.Job("photos", str, member=True),
+        albums=actors.Job("albums", str, member=True, closing=True),
+        archives=actors.Job("archives", str, closing=True),
+    )
+
+
+def limited_jobs() -> SimpleNamespace:
+    """Return two jobs, each paired with its limit."""
+    return SimpleNamespace(
+        contacts=(actors.Job("contacts", str), actors.Limit("crm", concurrency=2, rate=100)),
+        uploads=(actors.Job("uploads", str, fair=True), actors.Limit("tenant", concurrency=1, per_key=True)),
+    )
+
+
+async def write_job_sets(url: str, database: sqlite3.Connection) -> None:
+    """Leave a set inside another one. It has a member that waits and a member that has failed."""
+
+    async def handler(delivery):
+        return DeadLetter(REASON) if delivery.message == "broken" else RetryAfter(60.0)
+
+    jobs = album_jobs()
+    app = actors.App(SqlBroker(url))
+    for job in vars(jobs).values():
+        app.handle(job)(handler)
+    async with app.open(create=True) as runtime:
+        await app.publish_many(jobs.photos, ["broken", "retried"], member_of=ALBUM)
+        await app.publish(jobs.albums, "inner", after=ALBUM, member_of="archive", headers=HEADERS, key="k")
+        await app.publish(jobs.archives, "outer", after="archive")
+        await runtime.wait_for("photos", dead_lettered=1, delayed=1, within=30)
+
+
+async def write_slow_downs(url: str, database: sqlite3.Connection) -> None:
+    """Slow down a limit without keys, and the key "slow" of another limit. Leave messages that are ready."""
+    for job, limit in vars(limited_jobs()).values():
+
+        async def refuse(delivery, limit=limit):
+            return RetryAfter(CENTURY, counted=False, slow_down=limit)
+
+        app = actors.App(SqlBroker(url))
+        app.handle(job, limited_by=[limit])(refuse)
+        async with app.open(create=True) as runtime:
+            await app.publish(job, "refused", key="slow")
+            await runtime.wait_for(job.name, delayed=1, within=30)
+        async with app.open(consume=False):
+            await app.publish_many(job, ["slow 1", "a 1", "a 2", "b 1"], key=lambda message: message.split()[0])
+
+
 def main() -> None:
+    socket.gethostname = lambda: HOST  # The dump should not depend on the machine that records it.
     writers = [write_queue_rows, write_outbox_records, write_stored_delays]
     if hasattr(Table, "standard"):
         writers += [write_failure_records, write_receipts, write_owned_delays]
@@ -394,6 +452,8 @@ def main() -> None:
         writers += [write_failed_jobs, write_waiting_jobs]
     if hasattr(SqlBroker, "pauses"):
         writers += [write_retry_causes, write_pauses]
+    if hasattr(actors, "Limit"):
+        writers += [write_job_sets, write_slow_downs]
     with tempfile.TemporaryDirectory() as folder, closing(sqlite3.connect(Path(folder, "db"))) as database:
         for write in writers:
             trio.run(write, f"sqlite:///{folder}/db", database)

@@ -40,9 +40,9 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers
 
-RELEASES = ("3d93e6e", "e3fbd54", "7aeceff", "a6c91892", "0f9a1884")
+RELEASES = ("3d93e6e", "e3fbd54", "7aeceff", "a6c91892", "0f9a1884", "8757b064")
 UPGRADED_FROM = "0f9a1884"
-"""The latest release. The other releases are tried only under `--long`."""
+"""The latest release whose library differs from the current one. The other releases are tried only under `--long`."""
 SEVERAL_POLLS = 0.2
 
 
@@ -470,7 +470,7 @@ async def test_an_app_of_several_jobs_is_handed_over(backend: Backend, workers: 
         assert not backend.run(f"SELECT id FROM {table}")  # noqa: S608 -- a constant
 
 
-@pairs(variants("lease", long=("mariadb", "mysql")), RELEASES[-1:])
+@pairs(variants("lease", long=("mariadb", "mysql")), ("0f9a1884",))
 def test_a_release_that_knows_no_fair_jobs_shares_a_fair_table(backend: Backend, workers: list[WorkerProcess]) -> None:
     old, new = workers
     run_script(backend, Table.standard("emails", fair=True).ddl(dialect_of(backend)))
@@ -491,7 +491,7 @@ def test_a_release_that_knows_no_fair_jobs_shares_a_fair_table(backend: Backend,
     assert old.next() == ["emails", "waits", 1]
 
 
-@pairs(variants("lease", long=("mariadb", "mysql")), RELEASES[-1:])
+@pairs(variants("lease", long=("mariadb", "mysql")), ("0f9a1884",))
 async def test_a_release_that_knows_no_job_sets_handles_members(backend: Backend, workers: list[WorkerProcess]) -> None:
     old, new = workers
 

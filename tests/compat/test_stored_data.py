@@ -9,17 +9,22 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from prometheus_client import CollectorRegistry
 
 from actors import App, Job, Schedule, Subscription, connected, open_runtime
 from actors.admin import DeadLetters, Filter
+from actors.monitoring.metrics import Metrics
 from links.memory import MemoryBroker
 from links.sql import Outbox, OutboxPublisher, SqlBroker, Table, forward
 from settlement import Delivery, FailFast, Letter, Policy, Stored
 from tests.compat.stored_data import (
+    ALBUM,
     BINARY,
+    CENTURY,
     DEAD_JOBS,
     DELAYS,
     HEADERS,
+    HOST,
     INBOX_IDS,
     JOBS,
     ORDER,
@@ -28,10 +33,12 @@ from tests.compat.stored_data import (
     REASON,
     RECEIPTS,
     REFUND,
+    album_jobs,
     billed,
     charges_job,
     consumers,
     job_table,
+    limited_jobs,
     schedule_digests,
     schedules,
     shop_jobs,
@@ -44,13 +51,16 @@ pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 STRICT = Policy(on_undecodable=FailFast())
 OUTBOX_ID = "x-ruststream-outbox-id"
 DUMPS = {path.stem: path for path in sorted((Path(__file__).parent / "data").glob("*.sql"))}
-format_2 = pytest.mark.parametrize("database", [name for name in DUMPS if name != "3d93e6e"], indirect=True)
-format_3 = pytest.mark.parametrize("database", sorted(DUMPS.keys() - {"3d93e6e", "e3fbd54"}), indirect=True)
-format_4 = pytest.mark.parametrize("database", sorted(DUMPS.keys() - {"3d93e6e", "e3fbd54", "7aeceff"}), indirect=True)
-format_5 = pytest.mark.parametrize(
-    "database", sorted(DUMPS.keys() - {"3d93e6e", "e3fbd54", "7aeceff", "a6c91892"}), indirect=True
-)
+FORMATS = {"3d93e6e": 1, "e3fbd54": 2, "7aeceff": 3, "a6c91892": 4, "0f9a1884": 5}
+"""The format of each older dump. The other dumps have every kind of data."""
 SHOP = shop_jobs()
+ALBUMS = album_jobs()
+
+
+def since_format(number: int) -> pytest.MarkDecorator:
+    """Run a test only on the dumps that have what this format added."""
+    dumps = [name for name in DUMPS if FORMATS.get(name, number) >= number]
+    return pytest.mark.parametrize("database", dumps, indirect=True)
 
 
 @pytest.fixture(params=DUMPS)
@@ -151,7 +161,7 @@ async def test_wake_makes_a_queue_poll_at_once(broker: SqlBroker, database: sqli
         await until(lambda: runtime.ledger("jobs").acked == 4)
 
 
-@format_2
+@since_format(2)
 @pytest.mark.parametrize("dead_letter", standard_queues())
 async def test_dead_letters_with_failure_records(dead_letter: str, broker: SqlBroker) -> None:
     async def handler(delivery: Delivery[bytes]) -> None: ...
@@ -173,7 +183,7 @@ async def test_dead_letters_with_failure_records(dead_letter: str, broker: SqlBr
     assert await dead.list() == []
 
 
-@format_2
+@since_format(2)
 async def test_only_the_consumer_with_a_receipt_skips_a_message(broker: SqlBroker) -> None:
     """The copies have no fingerprints, which depend on the database's file."""
     handled = []
@@ -193,7 +203,7 @@ async def test_only_the_consumer_with_a_receipt_skips_a_message(broker: SqlBroke
     assert handled == ["audit"]
 
 
-@format_2
+@since_format(2)
 @pytest.mark.amqp
 @pytest.mark.parametrize(
     ("table", "identity"), [(DELAYS, "amqp://localhost:5672"), (OWNED_DELAYS, "shop")], ids=["URL", "identity"]
@@ -221,7 +231,7 @@ async def test_a_stored_delay_goes_only_to_its_broker(
     assert (key, attempt) == ("k", 2)
 
 
-@format_3
+@since_format(3)
 @pytest.mark.parametrize(("consumer", "expected"), [("billing", [b"new"]), ("audit", [*INBOX_IDS, b"new", BINARY])])
 async def test_only_the_consumer_with_an_inbox_record_skips_a_message(
     consumer: str, expected: list[bytes], broker: SqlBroker
@@ -243,7 +253,7 @@ async def test_only_the_consumer_with_an_inbox_record_skips_a_message(
     assert handled == expected
 
 
-@format_3
+@since_format(3)
 async def test_unique_keys(broker: SqlBroker, database: sqlite3.Connection) -> None:
     publisher = broker.publisher(job_table("keyed"))
     async with connected(broker):
@@ -254,7 +264,7 @@ async def test_unique_keys(broker: SqlBroker, database: sqlite3.Connection) -> N
     assert database.execute("SELECT body FROM keyed").fetchall() == []
 
 
-@format_3
+@since_format(3)
 async def test_priorities(broker: SqlBroker) -> None:
     table = job_table("ranked")
     async with connected(broker):
@@ -262,7 +272,7 @@ async def test_priorities(broker: SqlBroker) -> None:
     assert list(await consume(broker.queue(table), 5)) == [b"first", b"second", b"third", b"new", b"last"]
 
 
-@format_3
+@since_format(3)
 async def test_order_by_key(broker: SqlBroker, database: sqlite3.Connection, caplog: pytest.LogCaptureFixture) -> None:
     """The first row of each key was retried, and so is due after the others. That of "b" is not due yet."""
     seen = await consume(broker.queue(Table.standard("postings", ordered=True)), 3)
@@ -271,7 +281,7 @@ async def test_order_by_key(broker: SqlBroker, database: sqlite3.Connection, cap
     assert "index" not in caplog.text.lower()
 
 
-@format_3
+@since_format(3)
 async def test_a_stored_tick_is_not_doubled(broker: SqlBroker, database: sqlite3.Connection) -> None:
     publisher, looks = broker.publisher(job_table("ticks")), []
     stored, current_time = database.execute("SELECT * FROM ticks").fetchall(), publisher.current_time
@@ -295,18 +305,18 @@ async def test_a_stored_tick_is_not_doubled(broker: SqlBroker, database: sqlite3
     }
 
 
-def recording(app: App, job: Job) -> list[tuple[Any, dict[str, bytes], str | None, int]]:
+def recording(app: App, job: Job, **options: Any) -> list[tuple[Any, dict[str, bytes], str | None, int]]:
     """Give a job a handler, and return the list to which it adds each message with its headers, key and attempt."""
     seen = []
 
-    @app.handle(job)
+    @app.handle(job, **options)
     async def record(delivery: Delivery[Any]) -> None:
         seen.append((delivery.message, dict(delivery.headers), delivery.key, delivery.attempt))
 
     return seen
 
 
-@format_4
+@since_format(4)
 async def test_the_jobs_of_an_app(
     broker: SqlBroker, database: sqlite3.Connection, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -336,7 +346,7 @@ async def test_the_jobs_of_an_app(
     assert not caplog.text
 
 
-@format_4
+@since_format(4)
 def test_a_message_is_still_written_as_the_same_json(database: sqlite3.Connection) -> None:
     """Workers of the release, and programs in other languages, read what today's code publishes."""
     order, refund = database.execute("SELECT orders.body, refunds.body FROM orders, refunds").fetchone()
@@ -344,7 +354,7 @@ def test_a_message_is_still_written_as_the_same_json(database: sqlite3.Connectio
     assert json.loads(SHOP.refunds.encode(REFUND)) == json.loads(refund)
 
 
-@format_4
+@since_format(4)
 @pytest.mark.parametrize(("job", "message"), [(SHOP.orders, ORDER), (SHOP.emails, "bounced")], ids=["table", "group"])
 async def test_the_dead_letters_of_an_app(job: Job, message: object, broker: SqlBroker) -> None:
     app = App(broker)
@@ -360,7 +370,7 @@ async def test_the_dead_letters_of_an_app(job: Job, message: object, broker: Sql
     assert await dead.list() == []
 
 
-@format_4
+@since_format(4)
 async def test_an_app_publishes_the_same_ticks_as_the_release(
     broker: SqlBroker, database: sqlite3.Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -381,7 +391,7 @@ async def test_an_app_publishes_the_same_ticks_as_the_release(
     assert ticks() == stored
 
 
-@format_5
+@since_format(5)
 async def test_the_cause_of_a_retry_reaches_the_operator_but_not_the_handler(broker: SqlBroker) -> None:
     job = charges_job()
     app = App(broker)
@@ -399,7 +409,7 @@ async def test_the_cause_of_a_retry_reaches_the_operator_but_not_the_handler(bro
     assert seen == [("declined", HEADERS, "k", 2)]
 
 
-@format_5
+@since_format(5)
 async def test_a_paused_job_waits_until_it_is_resumed(broker: SqlBroker) -> None:
     pauses = broker.pauses()
     paused = await pauses.paused()
@@ -415,3 +425,85 @@ async def test_a_paused_job_waits_until_it_is_resumed(broker: SqlBroker) -> None
     assert await pauses.resume(SHOP.exports)
     async with app.open():
         await until(lambda: len(exports) == 2)
+
+
+@since_format(6)
+async def test_nested_sets_close_after_their_members(broker: SqlBroker) -> None:
+    """The app of the closing jobs learns only from the stored data which table has the members."""
+    closer = App(broker)
+    albums = recording(closer, ALBUMS.albums)
+    archives = recording(closer, ALBUMS.archives)
+    progress = await closer.job_set(ALBUM).progress()
+    assert progress.waiting == 1
+    assert progress.failed == 1
+    assert (await closer.job_set("archive").progress()).waiting == 1
+    assert [each.state for each in await closer.jobs(ALBUMS.albums).list()] == ["parked"]
+
+    worker = App(broker)
+    photos = recording(worker, ALBUMS.photos)
+    async with worker.open():
+        await until(lambda: photos)
+    async with closer.open():
+        await until(lambda: archives)
+    assert photos == [("retried", {}, None, 2)]
+    assert albums == [("inner", HEADERS, "k", 1)]
+    assert archives == [("outer", {}, None, 1)]
+
+
+@since_format(6)
+async def test_cancelling_a_set_reaches_its_nested_set(broker: SqlBroker, database: sqlite3.Connection) -> None:
+    app = App(broker)
+    app.add(*vars(ALBUMS).values())
+    await app.job_set("archive").cancel()
+    left = database.execute("SELECT body FROM photos UNION SELECT body FROM albums UNION SELECT body FROM archives")
+    assert left.fetchall() == []
+
+
+@since_format(6)
+async def test_a_dead_member_names_its_worker_and_returns_to_its_set(broker: SqlBroker) -> None:
+    app = App(broker)
+    recording(app, ALBUMS.photos)
+    dead = DeadLetters(app.subscription(ALBUMS.photos))
+    (letter,) = await dead.list()
+    assert letter.failure.host == HOST
+
+    await dead.replay()
+    progress = await app.job_set(ALBUM).progress()
+    assert progress.waiting == 2
+    assert progress.failed == 0
+
+
+@since_format(6)
+async def test_a_limit_stays_slowed_down_until_an_operator_ends_that(
+    broker: SqlBroker, database: sqlite3.Connection
+) -> None:
+    def seconds_left() -> float | None:
+        return registry.get_sample_value(
+            "trio_settlement_limit_wait_seconds", {"subscription": job.name, "limit": "crm"}
+        )
+
+    job, limit = limited_jobs().contacts
+    registry = CollectorRegistry()
+    app = App(broker, instruments=[Metrics(registry=registry, depth_interval=0.05)])
+    seen = recording(app, job, limited_by=[limit])
+    async with app.open() as runtime:
+        await until(lambda: runtime.health().limited and seconds_left() is not None)
+        assert seconds_left() > CENTURY / 2
+        assert seen == []
+        with database:
+            database.execute("UPDATE job_limits SET version = 0 WHERE name = 'crm'")
+        await until(lambda: len(seen) == 4)
+
+
+@since_format(6)
+async def test_a_key_stays_slowed_down_while_the_others_are_served(
+    broker: SqlBroker, database: sqlite3.Connection, caplog: pytest.LogCaptureFixture
+) -> None:
+    job, limit = limited_jobs().uploads
+    app = App(broker)
+    seen = recording(app, job, limited_by=[limit])
+    async with app.open():
+        await until(lambda: len(seen) >= 3)
+    assert sorted(message for message, *_ in seen) == ["a 1", "a 2", "b 1"]
+    assert database.execute("SELECT partition_key FROM uploads").fetchall() == [("slow",), ("slow",)]
+    assert not caplog.text
