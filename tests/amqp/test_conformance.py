@@ -16,7 +16,7 @@ from links.abc import Broker, Source
 from links.amqp.broker import AmqpBroker
 from links.amqp.embedded.broker import EmbeddedBroker
 from links.amqp.engine.events import Condition, Disposition, State
-from links.amqp.publisher import Encoded
+from links.amqp.publisher import AmqpPublisher, Encoded
 from links.testing import CHECKS, Capabilities, Check, Harness, Routing
 from settlement import Copies, Hold, Native
 from settlement.amqp import Delays
@@ -24,6 +24,7 @@ from tests.faults.amqp_history import virtual_wall
 from tests.faults.cable import Cable
 from tests.support.conformance import SILENCE_CHECK, ProxiedHarness, conforms
 from tests.support.rabbitmq_fixtures import DEFAULT_VERSION, Rabbit
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.amqp
 
@@ -120,9 +121,14 @@ class RabbitHarness(ProxiedHarness):
     rabbit: Rabbit
     capabilities: Capabilities
     delays: Delays = Copies()
+    publishers: list[AmqpPublisher] = attrs.field(factory=list)
 
     def broker(self) -> AmqpBroker:
         return AmqpBroker(self.routed(self.rabbit.url))
+
+    def publisher(self, broker: Broker, name: str) -> AmqpPublisher:
+        self.publishers.append(broker.publisher(name))
+        return self.publishers[-1]
 
     def source(self, broker: Broker, name: str, *, lease: float | None = None) -> Source[Any]:
         assert isinstance(broker, AmqpBroker)
@@ -133,7 +139,13 @@ class RabbitHarness(ProxiedHarness):
         await self.rabbit.declare(name)
 
     async def refuse(self, name: str) -> None:
+        """Delete the queue, and wait until RabbitMQ has detached the links that have published to it.
+
+        A message that crossed such a detach would get no reply, so its publish would be in doubt instead of refused.
+        """
+        senders = [each.broker.connection.sender_now(each.address) for each in self.publishers if each.name == name]
         await self.rabbit.delete(name)
+        await until(lambda: all(sender.broken for sender in senders))
 
     async def put_malformed(self, name: str) -> None:
         broker = self.broker()
