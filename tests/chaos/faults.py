@@ -312,8 +312,14 @@ def service_down_with_restarts(lab):
     lab.set_service(down=False)
 
 
-def _fault(name, apply, needs="", *, gentle=False, servers=SERVERS, **effects):
-    return name, Fault(name, apply, needs, effects, gentle, servers)
+def _fault(name, apply, needs="", *, gentle=False, servers=SERVERS, lead_in=True, **effects):
+    return name, Fault(name, apply, needs, effects, gentle, servers, lead_in)
+
+
+def _refusal(name, how, servers):
+    # A lead-in would leave bad messages behind. Two of them occupy a slow worker for longer than the checker waits for
+    # a new message, because each has eight attempts.
+    return _fault(name, partial(refuse_publishes, how), servers=servers, lead_in=False, interrupts=WORKERS)
 
 
 FAULTS = dict(
@@ -342,8 +348,8 @@ FAULTS = dict(
         _fault("server-restart", restart_server, "restart", interrupts=WORKERS, outage=True),
         _fault("read-only", read_only, "read-only", interrupts=WORKERS),
         _fault("full-disk", full_disk, "disk", interrupts=WORKERS),
-        _fault("full-queue", partial(refuse_publishes, "limit_queues"), servers=AMQP, interrupts=WORKERS),
-        _fault("alarm", partial(refuse_publishes, "set_alarm"), servers=("rabbitmq",), interrupts=WORKERS),
+        _refusal("full-queue", "limit_queues", AMQP),
+        _refusal("alarm", "set_alarm", ("rabbitmq",)),
         _fault("slow-commits", slow_commits, "slow commits", gentle=True),
         _fault("service-down", service_down, gentle=True, service_down=True),
         _fault("service-down-restarts", service_down_with_restarts, interrupts=WORKERS, service_down=True),
