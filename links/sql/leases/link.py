@@ -91,10 +91,10 @@ class LeaseLink(SqlLink[R]):
         self._close_timeout = max(context.close_timeout, _MIN_CLOSE_TIMEOUT)
         submissions = self._submissions = LeaseSubmissions(context.connections.queues, store, self._note_quick_success)
         rows = self._rows = LeasedRows(store.duration, self.aside)
-        transactions = self._transactions = LeaseTransactions(
-            context, store, rows, losses, self.aside, until_answering=until_answering
-        )
         releases = self._releases = LeaseReleases(context, store, submissions, rows, self.aside)
+        transactions = self._transactions = LeaseTransactions(
+            context, store, rows, losses, self.aside, releases=releases, until_answering=until_answering
+        )
         lost_claims = self._lost_claims = LostClaims(store, submissions, rows, context.schedule.wake)
         renewals = self._renewals = LeaseRenewals(
             store, submissions, rows, self.aside, transactions=transactions, releases=releases, lost_claims=lost_claims

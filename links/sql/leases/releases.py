@@ -68,7 +68,7 @@ class LeaseReleases:
         self._rows.move(deliveries, State.RELEASING)
         self._rows.owe(deliveries)
         ready = [each for each in deliveries if each in self._rows.releasing and not row_of(each).renewing]
-        counted = {each: each.counts and not row_of(each).refused for each in ready}
+        counted = {each: each.counts and not (row_of(each).refused or row_of(each).refunded) for each in ready}
         if not counted:
             return None
 

@@ -55,6 +55,8 @@ class LeasedRow(ClaimHandle):
 
     It has given up its slot. Its release uses no attempt, or restarts would make it look like a message that crashes.
     """
+    refunded = False
+    """Whether its release uses no attempt, because its handler's transaction lost the connection during COMMIT."""
 
 
 def row_of(received: Received[Any]) -> LeasedRow:
@@ -162,6 +164,11 @@ class LeasedRows:
     def refuse(self, received: Received[Any]) -> None:
         """Note that a dead letter cannot be moved for now."""
         row_of(received).refused = self.any_refused = True
+
+    def refund(self, deliveries: Iterable[Received[Any]]) -> None:
+        """Note that releasing these rows gives their attempts back, although their handler has run to its end."""
+        for row in map(row_of, deliveries):
+            row.refunded = True
 
     def renewing(self, deliveries: Iterable[Received[Any]]) -> None:
         """Note that a renewal is being submitted."""

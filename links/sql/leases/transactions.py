@@ -31,6 +31,7 @@ from links.sql.consuming.link import LinkContext
 from links.sql.consuming.outages import FORGIVEN, Losses
 from links.sql.consuming.set_aside import SetAside
 from links.sql.consuming.settle_deadline import SettleDeadline
+from links.sql.leases.releases import LeaseReleases
 from links.sql.leases.rows import LeasedRow, LeasedRows, State
 from links.sql.leases.store import LeaseStore
 from links.sql.leases.writes import settle_in_transaction
@@ -68,6 +69,7 @@ class LeaseTransactions:
         losses: Losses,
         aside: SetAside,
         *,
+        releases: LeaseReleases,
         until_answering: UntilAnswering,
     ) -> None:
         self.dialect = context.connections.dialect
@@ -77,6 +79,7 @@ class LeaseTransactions:
         self._rows = rows
         self._losses = losses
         self._aside = aside
+        self._releases = releases
         self._until_answering = until_answering
         self._pool = TransactionPool(self.dialect)
         self._active: dict[Transaction, _Members] = {}
@@ -227,6 +230,7 @@ class LeaseTransactions:
         finally:
             self._active.pop(current, None)
             lost = finished is not None and finished.end is End.LOST
+            in_doubt = keep and finished is not None and finished.end is End.UNKNOWN
             finished = finished or current.abandon(Disconnected(_CLOSED))
 
             decided = acks
@@ -240,6 +244,8 @@ class LeaseTransactions:
                 verdict = verdict or verdict_for(finished, rows, self._aside)
                 verdicts.update(dict.fromkeys(rows, verdict))
 
+            if in_doubt:
+                self._after_lost_commit(members)
             if members.forgiven is None:
                 for each in settlements:
                     self._losses.forget(each.received.token.id)
@@ -279,6 +285,18 @@ class LeaseTransactions:
             )
             verdict.failure = caused_by(OperationFailed(problem), error)
         return verdict
+
+    def _after_lost_commit(self, members: _Members) -> None:
+        """Release the rows of a transaction that has lost its connection during COMMIT, without using an attempt.
+
+        The tokens make that safe. If the transaction has committed, the release finds no rows. If it is still running,
+        the release meets its locks and is repeated, or else comes first and makes its acknowledgement fail.
+
+        After too many losses the rows wait for their leases to end, which uses an attempt as a crash does.
+        """
+        if self._forgive(members):
+            self._rows.refund(members.deliveries)
+            self._releases.release(members.deliveries)
 
     def undo(self, received: Received[Any]) -> None:
         """Abort a delivery's transaction, unless its lock must protect the row until the settlement."""

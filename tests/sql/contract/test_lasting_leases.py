@@ -1,6 +1,7 @@
 """The edges of a lease that outlives its connection. tests/promises checks the rule itself."""
 
 import math
+from itertools import count
 from urllib.parse import urlsplit
 
 import pytest
@@ -12,6 +13,7 @@ from links.sql import Lease, SqlBroker, Table, transaction
 from links.sql.connections.executor import Executor
 from links.sql.connections.pool import Pool
 from links.sql.connections.transaction_pool import TransactionPool
+from links.sql.consuming.outages import FORGIVEN
 from links.sql.leases.claims import Claim
 from links.sql.leases.lost_claims import LostClaims
 from links.sql.leases.writes import Extend, Settle
@@ -392,3 +394,83 @@ async def test_a_handler_that_reaches_its_transaction_in_an_outage_waits(site, m
             await runtime.wait_for("work", acked=1, in_flight=0, within=PATIENCE)
     assert calls == ([1] if outage == "short" else [1, 1])
     assert site.run("SELECT attempt FROM effects") == [(1,)]
+
+
+@on_servers
+@pytest.mark.parametrize("lose", ["request", "reply"])
+@pytest.mark.parametrize("size", [1, 2], ids=["alone", "batch"])
+async def test_a_cut_at_each_round_trip_of_a_commit_has_one_effect_and_uses_no_attempt(site, monkeypatch, lose, size):
+    """The lease is so long that a job which waited for its end would fail the test."""
+    monkeypatch.setattr(TIMING, "reconnect_interval", 0.0)
+    monkeypatch.setattr(TIMING, "lost_session", -1.0)  # the requests that end old sessions would be counted too
+    monkeypatch.setattr("links.errors.RolledBack.delay", 0.05)
+    site.run("CREATE TABLE effects (number integer, attempt integer)")
+    requests = {}
+
+    def disarm():
+        network.to_server.on_data = network.to_client.on_data = lambda: None
+
+    def cut():
+        disarm()
+        network.cut()
+
+    def cut_at_reply():
+        network.to_client.on_data = cut
+
+    async def work(argument):
+        deliveries = [argument] if size == 1 else argument
+        number = deliveries[0].message
+        async with transaction(argument) as connection:
+            for each in deliveries:
+                await connection.execute("INSERT INTO effects VALUES (%s, %s)", [number, each.attempt])
+        if number not in requests:
+            remaining = requests[number] = count(-number)
+            fault = cut if lose == "request" else cut_at_reply
+            network.to_server.on_data = lambda: next(remaining) or fault()
+
+    async with faulty_network("127.0.0.1", urlsplit(site.url).port) as network:
+        app = App(SqlBroker(network.url(site.url), poll_interval=600, listen_notify=False))
+        job = Job("work", int)
+        app.handle(job, lease=600, max_attempts=1, concurrency=1, **({"size": size} if size > 1 else {}))(work)
+        async with app.open(create=True) as runtime:
+            for number in range(20):
+                await app.publish_many(job, [number] * size)
+                await until(lambda: not site.bodies() and not runtime.ledger("work").in_flight)
+                disarm()
+                if next(requests[number]) <= 0:
+                    break
+            else:
+                pytest.fail("every commit was cut")
+    expected = [(number, 1) for number in requests for _ in range(size)]
+    assert site.run("SELECT number, attempt FROM effects ORDER BY number") == expected
+    assert len(requests) > 1
+
+
+@backends("postgres lease")
+async def test_a_commit_that_always_ends_its_connection_uses_an_attempt_in_the_end(site):
+    site.run("CREATE TABLE effects (attempt integer)")
+    site.run(
+        "CREATE FUNCTION end_session() RETURNS trigger LANGUAGE plpgsql AS "
+        "'BEGIN PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(60); RETURN NULL; END'"
+    )
+    site.run(
+        "CREATE CONSTRAINT TRIGGER end_session AFTER INSERT ON effects INITIALLY DEFERRED "
+        "FOR EACH ROW EXECUTE FUNCTION end_session()"
+    )
+    app = App(site.broker())
+    job = Job("work", int)
+    attempts = []
+
+    @app.handle(job, lease=600)
+    async def work(delivery):
+        attempts.append(delivery.attempt)
+        async with transaction(delivery) as connection:
+            await connection.execute("INSERT INTO effects VALUES (%s)", [delivery.attempt])
+
+    async with app.open(create=True) as runtime:
+        await app.publish(job, 1)
+        await runtime.wait_for("work", unknown=FORGIVEN + 1, within=PATIENCE)
+        site.run("UPDATE work SET locked_until = '2001-01-01 00:00:00'")
+        await until(lambda: 2 in attempts)
+    assert attempts.count(1) == FORGIVEN + 1
+    assert site.run("SELECT attempt FROM effects") == []
