@@ -113,7 +113,7 @@ def run(arguments, folder):
     started, provenance = time.monotonic(), results.provenance()
     faults = list(arguments.faults.values())
     random.Random(arguments.seed).shuffle(faults)  # noqa: S311
-    soaking = soak.Soak(arguments.server, arguments.soak) if arguments.soak else None
+    soaking = soak.Soak(arguments.soak) if arguments.soak else None
     small = arguments.small_disk and not soaking and any(fault.needs == "disk" for fault in faults)
     with (
         open_backend(arguments.server, arguments.configurations, folder, on_small_disk=small) as backend,

@@ -15,12 +15,6 @@ PERIOD = 20.0
 SLACK = 4
 """How much a count may rise, because pools and thread caches vary. One leak per reconnect would exceed it."""
 MEMORY_GROWTH = 0.10
-SLOWDOWN = {"mysql": 3, "mariadb": 3}
-"""By server, how many times more slowly than usual messages are published.
-
-These servers and their driver need the most CPU time. At the usual rate, two slow cores build up a backlog that
-outlasts the publisher's pauses, so the soak would compare busy processes instead of idle ones.
-"""
 
 
 @attrs.frozen
@@ -33,8 +27,7 @@ class Usage:
 
 
 class Soak:
-    def __init__(self, server, seconds):
-        self._slowdown = SLOWDOWN.get(server, 1)
+    def __init__(self, seconds):
         self.rounds = max(round(seconds / PERIOD), 1)
         self.seconds = round(self.rounds * PERIOD)
         self.usage = {role: [] for role in EVERYONE}
@@ -42,7 +35,6 @@ class Soak:
         self.fault = Fault("soak", self._apply, effects={"interrupts": WORKERS})
 
     def _apply(self, lab):
-        lab.publish("slow_down", factor=self._slowdown)
         lab.inject()
         start = time.monotonic()
         for number in range(1, self.rounds + 1):
