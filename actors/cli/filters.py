@@ -184,9 +184,16 @@ class Selection:
     incomplete: str | None = None
 
 
-def selection_of(options: Mapping[str, Any]) -> Selection:
+def selection_of(options: Mapping[str, Any], *, deleting: bool) -> Selection:
     """Build the selection of a command that changes messages."""
     select = filter_of(options)
+    # An empty class is recorded where a handler returned its outcome. The other commands may select by it, because
+    # they destroy nothing.
+    if deleting and select.error_type == "":
+        raise click.UsageError(
+            "--error-type is empty, perhaps because a variable is not set; nothing was deleted. Give the name of an "
+            "exception class. To delete messages whose handlers raised nothing, select them by --reason or by id"
+        )
     if options["everything"] and not has_no_condition(select):
         raise click.UsageError("--all means the whole queue, so use either that or a filter; nothing was changed")
     return Selection(select=select, limit=options["limit"])

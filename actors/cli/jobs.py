@@ -220,7 +220,7 @@ def run_now(terminal: Terminal, application: Application, **options: Any) -> int
     subscription = choose(subscriptions_of(application), options["name"])
     browsing = Browsing(terminal, subscription.name, _VIEW, options)
     method = Jobs(subscription).run_now
-    selection = selection_of(options)
+    selection = selection_of(options, deleting=False)
     select = selection.select
     _warn_of_schedules(terminal, _schedules_of(application, subscription), select, _TICK_RUNS_EARLY)
     action = _RUN_NOW
@@ -258,7 +258,7 @@ def delete(terminal: Terminal, application: Application, *, even_running: bool, 
     browsing = Browsing(terminal, subscription.name, _VIEW, options)
     even_running = even_running or running
     method = partial(Jobs(subscription).delete, running=even_running)
-    selection = selection_of(options)
+    selection = selection_of(options, deleting=True)
     select = selection.select
     if select.state == "running" and not even_running:
         raise click.UsageError("running jobs are deleted only with --even-running; nothing was deleted")
