@@ -248,6 +248,8 @@ class Case:
             return True
         if self.name == "jobs delete" and self.has("--state running") and not self.even_running:
             return True
+        if self.name.endswith("delete") and self.has("--error-type ''"):
+            return True
         return self.name.startswith("jobs") and self.has("--id ''")  # A table of jobs knows the type of its ids.
 
     @property
