@@ -565,8 +565,13 @@ def by_key(case, publishes):
 
 
 def serial_keys(case):
-    """A handler that a fault has cancelled may still be ending."""
-    for group in by_key(case, case.publishes) if case.configuration.keys else ():
+    """With `serial_by`, a process runs one call of a key at a time, but a cancelled handler may still be ending.
+
+    An ordered table holds a key only while its lease lasts, so `one_holder` checks those keys.
+    """
+    if not case.configuration.keys or case.configuration.ordered:
+        return
+    for group in by_key(case, case.publishes):
         calls = sorted((each for each in case.calls(*group) if each.outcome != "Cancelled"), key=lambda e: e.process)
         for earlier, later in pairwise(calls):
             if earlier.process == later.process and later.start < earlier.end:

@@ -289,6 +289,17 @@ def test_serial_by_allows_a_key_once_per_process(process, missed):
     assert story.missed() == missed
 
 
+@pytest.mark.parametrize(("interrupts", "missed"), [(("a",), []), ((), ["attempts", "one holder"])])
+def test_an_ordered_key_runs_twice_in_a_process_only_after_its_lease_is_lost(interrupts, missed):
+    story = Story("ordered", interrupts=interrupts)
+    story.publish("m7", 1)
+    story.publish("m5", 2)
+    story.call("m7", INJECTED - 1, seconds=15)
+    story.call("m7", INJECTED + 10, process="b-1", attempt=2)
+    story.call("m5", INJECTED + 13.95)
+    assert sorted(set(story.missed())) == missed
+
+
 @pytest.mark.parametrize(("rows", "missed"), [("11", []), ("12", ["ticks"]), ("", ["ticks"])])
 def test_a_tick_may_be_delivered_twice_but_not_published_twice(rows, missed):
     story = Story("serial")
