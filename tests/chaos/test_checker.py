@@ -300,6 +300,15 @@ def test_an_ordered_key_runs_twice_in_a_process_only_after_its_lease_is_lost(int
     assert sorted(set(story.missed())) == missed
 
 
+def test_an_ordered_key_that_overlaps_in_one_process_under_a_valid_lease_is_found():
+    story = Story("ordered")
+    story.publish("m7", 1)
+    story.publish("m5", 2)
+    story.call("m7", 3, seconds=2)
+    story.call("m5", 4)
+    assert sorted(set(story.missed())) == ["one holder", "order"]
+
+
 @pytest.mark.parametrize(("rows", "missed"), [("11", []), ("12", ["ticks"]), ("", ["ticks"])])
 def test_a_tick_may_be_delivered_twice_but_not_published_twice(rows, missed):
     story = Story("serial")
