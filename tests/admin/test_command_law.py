@@ -27,6 +27,7 @@ import trio
 
 from actors.cli.commands import command
 from actors.cli.terminal import Terminal
+from settlement import DeadLetter, RetryAfter
 from tests.support.command import Keyboard, invoke
 from tests.support.own_tables import Site
 from tests.support.sql_databases import MARKS, SERVERS
@@ -52,12 +53,15 @@ app.add(MAIL)
 dead_orders = broker.queue(Table.standard("orders", unique_key=True, member=True).renamed("dead_orders"))
 
 errors = {{}}
+outcomes = {{}}
 
 def decide(delivery, error):
     return RetryAfter(3600) if "retrying" in str(error) else DeadLetter()
 
 @app.handle(ORDERS, on_error=decide)
 async def ship(delivery):
+    if delivery.message in outcomes:
+        return outcomes[delivery.message]
     raise errors[delivery.message]
 """
 FIRST_ID = 1_000_000
@@ -78,6 +82,11 @@ class Row:
     hours_waited: int = 0
 
     @property
+    def has_failed(self):
+        """A row that has failed without an `error` got its outcome from the handler's return value."""
+        return self.state in ("retrying", "dead")
+
+    @property
     def member_of(self):
         """Some rows are in no set, and the names of the two sets differ only in case."""
         if "lamp" in self.text:
@@ -96,6 +105,8 @@ ROWS = [
     Row("red lamp!", "dead", "ada", "acme", KeyError),
     Row("red sofa", "dead", "bob", "acme", OSError),
     Row("blue lamp!", "dead", "ada", "globex", OSError),
+    Row("green desk", "retrying", "bob", "acme"),
+    Row("green desk!", "dead", "bob", "globex"),
     Row("old red lamp", "ready", "ada", "acme", hours_waited=5),
     Row("new red sofa", "ready", "bob", "acme", unique_key="order-7"),
     Row("tick", "ready", "bob", "globex", unique_key=TICK, hours_waited=4),
@@ -103,7 +114,7 @@ ROWS = [
     Row("later red lamp", "scheduled", "ada", "acme"),
     Row("busy red lamp", "running", "ada", "acme"),
 ]
-SOME_IDS = [ROWS[index].id for index in (0, 2, 9, 10)]
+SOME_IDS = [ROWS[index].id for index in (0, 2, -2, -1)]
 OTHER_IDS = [ROWS[index].id for index in (1, 3)]
 
 
@@ -145,7 +156,7 @@ def ids(numbers):
 OPTIONS = {
     "--all": flag("--all"),
     "--any-origin": flag("--any-origin"),
-    "--before": once("--before", "2100-01-01", lambda row: row.error is not None),
+    "--before": once("--before", "2100-01-01", lambda row: row.has_failed),
     "--contains": [
         Form("--contains lamp", lambda row: "lamp" in row.text),
         refused("--contains ''"),
@@ -156,7 +167,12 @@ OPTIONS = {
     "--dry-run": flag("--dry-run"),
     "--due-before": once("--due-before", "3h", lambda row: row.hours_waited > 3),
     "--due-since": once("--due-since", "3h", lambda row: row.hours_waited < 3),
-    "--error-type": once("--error-type", "OSError", lambda row: row.error is OSError, empty=nothing),
+    "--error-type": once(
+        "--error-type",
+        "OSError",
+        lambda row: row.error is OSError,
+        empty=lambda words: Form(words, lambda row: row.has_failed and row.error is None),
+    ),
     "--even-running": flag("--even-running"),
     "--from": once("--from", "shop:dead_orders"),
     "--header": [
@@ -188,7 +204,7 @@ OPTIONS = {
     "--reason": once("--reason", "blue", lambda row: row.error is not None and "blue" in row.text),
     "--running": flag("--running"),
     "--schedule": once("--schedule", "nightly", lambda row: row.unique_key == TICK),
-    "--since": once("--since", "2h", lambda row: row.error is not None),
+    "--since": once("--since", "2h", lambda row: row.has_failed),
     "--state": [
         *once("--state", "ready", lambda row: row.state == "ready"),
         Form("--state scheduled", lambda row: row.state == "scheduled"),
@@ -365,9 +381,10 @@ def reported(output):
 
 
 async def publish_and_fail(names):
-    """Publish `ROWS`, and let a worker fail those that have an error."""
+    """Publish `ROWS`, and let a worker fail those that are retrying or dead."""
     app = names["app"]
     names["errors"].update({row.text: row.error(f"{row.text} is {row.state}") for row in ROWS if row.error})
+    names["outcomes"].update({"green desk": RetryAfter(3600), "green desk!": DeadLetter()})
 
     async def publish(rows):
         for row in rows:
@@ -383,10 +400,10 @@ async def publish_and_fail(names):
             )
 
     async with app.open(create=True) as runtime:
-        await publish(row for row in ROWS if row.error)
-        await runtime.wait_for("orders", delayed=2, dead_lettered=3)
+        await publish(row for row in ROWS if row.has_failed)
+        await runtime.wait_for("orders", delayed=3, dead_lettered=4)
     async with app.open(consume=False):
-        await publish(row for row in ROWS if not row.error)
+        await publish(row for row in ROWS if not row.has_failed)
 
 
 @pytest.fixture

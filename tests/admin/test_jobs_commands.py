@@ -153,17 +153,6 @@ def test_mistakes_change_nothing():
     assert sql("SELECT * FROM orders") == before
 
 
-def test_an_empty_error_type_deletes_nothing_but_still_selects_for_other_commands():
-    for group in ("jobs", "dead"):
-        refusal = call(f"{group} delete shop:app -s orders --yes --error-type ''", 2).stderr
-        assert "--error-type is empty" in refusal
-    assert (len(sql("SELECT 1 FROM orders")), len(sql("SELECT 1 FROM dead_orders"))) == (3, 2)
-
-    assert len(objects("dead list shop:app -s orders --error-type ''")) == 2
-    call("dead replay shop:app -s orders --error-type ''")
-    assert (len(sql("SELECT 1 FROM orders")), len(sql("SELECT 1 FROM dead_orders"))) == (5, 0)
-
-
 def test_an_early_interrupt_says_that_nothing_was_changed(tmp_path, monkeypatch):
     async def interrupt(*_):
         signal.raise_signal(signal.SIGINT)
