@@ -83,7 +83,7 @@ class Row:
 
     @property
     def has_failed(self):
-        """A row that has failed without an `error` got its outcome from the handler's return value."""
+        """Whether a handler has failed this row, by raising `error` or by returning an outcome."""
         return self.state in ("retrying", "dead")
 
     @property
@@ -384,7 +384,8 @@ async def publish_and_fail(names):
     """Publish `ROWS`, and let a worker fail those that are retrying or dead."""
     app = names["app"]
     names["errors"].update({row.text: row.error(f"{row.text} is {row.state}") for row in ROWS if row.error})
-    names["outcomes"].update({"green desk": RetryAfter(3600), "green desk!": DeadLetter()})
+    outcomes = {"retrying": RetryAfter(3600), "dead": DeadLetter()}
+    names["outcomes"].update({row.text: outcomes[row.state] for row in ROWS if row.has_failed and not row.error})
 
     async def publish(rows):
         for row in rows:

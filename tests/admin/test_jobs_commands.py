@@ -153,6 +153,14 @@ def test_mistakes_change_nothing():
     assert sql("SELECT * FROM orders") == before
 
 
+def test_an_empty_error_type_is_refused_by_name_for_a_deletion_but_still_selects_for_a_list():
+    for group in ("jobs", "dead"):
+        refusal = call(f"{group} delete shop:app -s orders --yes --error-type ''", 2).stderr
+        assert "--error-type is empty" in refusal
+
+    assert len(objects("dead list shop:app -s orders --error-type ''")) == 2
+
+
 def test_an_early_interrupt_says_that_nothing_was_changed(tmp_path, monkeypatch):
     async def interrupt(*_):
         signal.raise_signal(signal.SIGINT)
