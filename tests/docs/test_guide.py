@@ -108,6 +108,7 @@ def test_the_tutorial_on_sqlite(tmp_path, monkeypatch):
 
 
 @pytest.mark.postgres
+@pytest.mark.long
 def test_the_tutorial_on_postgresql(database, tmp_path, monkeypatch):
     monkeypatch.setenv("DATABASE_URL", database)
     with psycopg.connect(database, autocommit=True) as connection:

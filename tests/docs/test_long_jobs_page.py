@@ -289,6 +289,7 @@ async def test_a_replay_goes_on_from_the_page_that_failed(sql, load):
     ],
 )
 @pytest.mark.postgres
+@pytest.mark.long
 def test_the_application_learns_that_a_job_keeps_crashing(code, crashes, state, sql, tmp_path):
     add_export(sql, 1, pages=1)
     sql("UPDATE run_export SET attempt = 5")  # as after four crashes

@@ -84,6 +84,7 @@ async def serve(app, task_status):
         await runtime.finished()
 
 
+@pytest.mark.long
 async def test_a_rolling_update_moves_every_job(shop, database, rabbit):
     job = Job(shop.name, str)
     old_app = App(SqlBroker(database), grace=0)

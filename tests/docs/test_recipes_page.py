@@ -198,6 +198,7 @@ def store(connection, tmp_path):
         yield store
 
 
+@pytest.mark.long
 def test_fastapi_commits_a_job_with_its_order_and_either_process_ships_it(store, connection):
     store.ship_an_order(connection)
     with store.serving(*COMBINED) as (server, client):

@@ -85,7 +85,8 @@ def check(size: tuple[int, int], *arguments: object, inbox: bool) -> str:
 
 
 @pytest.mark.sqlite
-@pytest.mark.parametrize("inbox", [True, pytest.param(False, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("inbox", [True, False])
 def test_the_default_servers(inbox: bool) -> None:
     check((200, 3), inbox=inbox)
 

@@ -12,7 +12,8 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "webhooks.py"
 pytestmark = [pytest.mark.servers, pytest.mark.sqlite]
 
 
-@pytest.mark.parametrize("outage", ["0.5", pytest.param("30", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("outage", ["0.5", "30"])
 def test_every_event_arrives_despite_an_outage_and_a_rejection(tmp_path, outage):
     log = tmp_path / "service.log"
     command = [sys.executable, EXAMPLE, "--outage", outage, "--log", log]
