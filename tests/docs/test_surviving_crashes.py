@@ -63,8 +63,7 @@ def project(tmp_path, database, monkeypatch):
     return folder
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("which", ["not costly", "costly"])
+@pytest.mark.parametrize("which", ["not costly", pytest.param("costly", marks=pytest.mark.long)])
 def test_every_handler_keeps_its_promise(project, which):
     results = run_pytest(crash_python(), project, "test_handlers.py", "-m", which)
     assert {name: result.text for name, result in results.items() if result.outcome != "passed"} == {}
