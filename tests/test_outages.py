@@ -3,14 +3,18 @@
 An outage here lasts for a number of calls instead of a time. That number exceeds a quorum queue's delivery limit.
 """
 
+from collections import Counter
+
 import attrs
 import pytest
 import trio
 
 from actors import BatchSubscription, Subscription, open_runtime
+from actors.events import Recorded
 from links.abc import SettlementMode
 from links.testing import CheckContext, Recorder
 from settlement import Breaker, Policy, RetryAfter
+from settlement.ledger import Ended, FinalStatus
 from tests.support.every_transport import ArtemisHarness, embedded_pubsub, stack, transport
 from tests.support.waiting import PATIENCE
 
@@ -27,8 +31,11 @@ class Service:
     down_for: int
     calls: list = attrs.Factory(list)
     done: list = attrs.Factory(list)
-    lost_locks: int = 0
-    """Under row locks, another claim can take the rest of a batch when a part is settled, and handle it again."""
+    lost_locks: list = attrs.Factory(list)
+    """The bodies of the messages that lost their locks after they were done, and so may be handled again.
+
+    Settling part of a batch unlocks its other rows for a moment, in which another claim can take them.
+    """
 
     async def handle(self, delivery):
         await self.handle_batch([delivery])
@@ -39,6 +46,13 @@ class Service:
         if len(self.calls) <= self.down_for or any(each.body.startswith(b"bad") for each in batch):
             raise ConnectionError
         self.done += [each.body for each in batch]
+
+    def note_lost_locks(self, event):
+        # A delivery that loses its lock is superseded if its ack was already submitted, and unsettled otherwise.
+        # The ledger's totals would excuse too much, because the deliveries that a breaker releases are unsettled too.
+        match event:
+            case Recorded("q", Ended(FinalStatus.SUPERSEDED | FinalStatus.UNSETTLED), deliveries):
+                self.lost_locks += [each.body for each in deliveries if each.body in self.done]
 
     def last_attempt(self, *bodies):
         return max(attempt for call in self.calls for body, attempt in call if body in bodies)
@@ -59,12 +73,12 @@ async def consume(transport, bodies, service, *, size=1, **options):
         dead_letters = Recorder(context)
         if isinstance(harness, ArtemisHarness):  # its limit is 10, and it takes a second to end each probe's session
             service.down_for = min(service.down_for, 16)
-        async with open_runtime(subscription, context.subscription(broker, dead, dead_letters)) as runtime:
+        subscriptions = [subscription, context.subscription(broker, dead, dead_letters)]
+        observers = [service.note_lost_locks] if source.settles is SettlementMode.ALONE else []
+        async with open_runtime(*subscriptions, observers=observers) as runtime:
             await runtime.wait_for("q", acked=len(bodies) - bodies.count(b"bad"), within=PATIENCE)
             await dead_letters.sees(*[b"bad"] * bodies.count(b"bad"))
         assert runtime.statistics()["q"].restarts == 0
-        if source.settles is SettlementMode.ALONE:
-            service.lost_locks = runtime.ledger("q").superseded
         await context.remains(name)
         return dead_letters.bodies
 
@@ -119,5 +133,5 @@ async def test_a_bad_message_does_not_fail_its_batch(transport, outage):
         b"bad"
     ]
     assert set(service.done) == set(healthy)
-    assert len(service.done) <= len(healthy) + service.lost_locks
+    assert Counter(service.done) <= Counter(healthy + service.lost_locks)
     assert service.last_attempt(*healthy) <= (3 if outage else 1)
