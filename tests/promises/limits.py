@@ -25,8 +25,8 @@ COUNTS_NO_CRASHES = Limit(
 MISSES_CRASHES = Limit(
     ("artemis",),
     "Artemis does not count every crash, so a job can kill its worker more often than `max_attempts` allows. The "
-    "worker's jobs from other queues can use up their attempts in those crashes, and become dead letters. Give such a "
-    "job [its own workers](deploying.md#scaling-out).",
+    "worker's jobs from other queues can use up their attempts in those crashes, and become dead letters. Give the "
+    "job that crashes [its own workers](deploying.md#scaling-out).",
 )
 COUNTS_DEPLOYS = Limit(
     ("pubsub",),
