@@ -24,19 +24,14 @@ from settlement.policy import Answer
 
 __all__ = [
     "Attached",
-    "Booked",
-    "Broke",
     "Degraded",
     "Disconnected",
-    "DrainBegan",
     "DrainStarted",
     "DuplicateSkipped",
     "Event",
     "GivenUp",
-    "HandlerErred",
     "HandlerRaised",
     "NoticeIssued",
-    "Noticed",
     "Observer",
     "Recorded",
     "Recovered",
@@ -171,7 +166,7 @@ class Recovered:
     """
 
     subscription: str
-    abandoned: bool = attrs.field(default=False, eq=False)
+    abandoned: bool = False
 
 
 @attrs.frozen
@@ -252,12 +247,3 @@ class EventDispatcher:
         await self._failed.wait()
         assert self.failure is not None  # noqa: S101 -- it is set before the event
         raise self.failure
-
-
-# Released names; see docs/compatibility.md.
-Booked = Recorded
-Broke = Disconnected
-DrainBegan = DrainStarted
-HandlerErred = HandlerRaised
-Noticed = NoticeIssued
-Tell = EventDispatcher

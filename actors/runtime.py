@@ -38,7 +38,6 @@ from actors.supervision.supervisor import Supervisor
 from links.abc import Broker, ConnectionState, Publisher, log, require_trio
 from links.errors import LinkError
 from links.runtime import OPEN_BROKER, CleanupLimit, Role, connection_of, current_loop, resources_of, with_resources
-from settlement.aliases import keyword_aliases
 from settlement.delivery import NO_HEADERS
 from settlement.groups import alone, leaves, raise_bare
 from settlement.ledger import Ledger
@@ -113,7 +112,6 @@ class Runtime:
         TypeError: An argument is not a subscription, or an observer is not a synchronous function of one argument.
     """
 
-    @keyword_aliases(close_timeout="goodbye")
     def __init__(
         self,
         *subscriptions: AnySubscription,
@@ -766,7 +764,6 @@ def _flatten(group: BaseException, *, bare: bool = False) -> BaseException:
     return BaseExceptionGroup("the runtime failed", [*errors, *cancelled[:1]])
 
 
-@keyword_aliases(close_timeout="goodbye")
 @contextlib.asynccontextmanager
 async def open_runtime(
     *subscriptions: AnySubscription,

@@ -12,7 +12,7 @@ from actors.subscription import check_handler
 from settlement.delivery import NO_HEADERS, Delivery
 from settlement.outcomes import Ack, Outcome, is_outcome, no_outcome
 
-__all__ = ["AppTest", "BlockingAppTest", "CrashPoint", "a_delivery", "crash_points", "make_delivery", "run_once"]
+__all__ = ["AppTest", "BlockingAppTest", "CrashPoint", "crash_points", "make_delivery", "run_once"]
 
 T = TypeVar("T")
 
@@ -85,7 +85,3 @@ async def run_once(handler: Callable[[Delivery[T]], Awaitable[Outcome | None]], 
     if not is_outcome(outcome):
         raise no_outcome(outcome, name)
     return outcome
-
-
-# Released names; see docs/compatibility.md.
-a_delivery = make_delivery

@@ -1,4 +1,4 @@
-"""A Sphinx extension: `public-module` documents a module's exports, and `old-names` lists the released aliases."""
+"""A Sphinx extension whose directive `public-module` documents a module's exports."""
 
 import ast
 import importlib
@@ -7,15 +7,12 @@ import re
 from pathlib import Path
 from typing import Any, ClassVar
 
-import old_names
 from docutils.nodes import Node
 from sphinx.addnodes import desc, desc_content
 from sphinx.application import Sphinx
 from sphinx.ext.autodoc.mock import mock
 from sphinx.pycode import ModuleAnalyzer
 from sphinx.util.docutils import SphinxDirective
-
-from settlement.aliases import ShadowableAlias
 
 ROOT = Path(__file__).parents[1]
 
@@ -31,7 +28,7 @@ INTERNAL_ATTRIBUTE = re.compile(r" {4}(block|sent_with|commits|rolled_back): ")
 
 
 def exports(module: str) -> dict[str, str]:
-    """Map each name that a module exports to the module that it comes from, omitting `Old = New` aliases."""
+    """Map each name that a module exports to the module that it comes from."""
     path = ROOT.joinpath(*module.split("."))
     path = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
     origins, reexported, declared = {}, [], None
@@ -39,8 +36,6 @@ def exports(module: str) -> dict[str, str]:
         match statement:
             case ast.Assign([ast.Name("__all__")], value):
                 declared = ast.literal_eval(value)
-            case ast.Assign(value=ast.Name()) | ast.AnnAssign(annotation=ast.Name("TypeAlias"), value=ast.Name()):
-                pass
             case ast.ImportFrom(origin, names):
                 origins |= {each.asname or each.name: origin for each in names}
                 reexported += [each.name for each in names if each.asname == each.name]
@@ -53,16 +48,6 @@ def exports(module: str) -> dict[str, str]:
             ):
                 origins[name] = module
     return {name: origin for name, origin in origins.items() if name in (declared or reexported)}
-
-
-def is_alias(name: str, member: object) -> bool:
-    """Return whether a class member is a second name for an attribute, method or property."""
-    return isinstance(member, ShadowableAlias) or old_names.current_name(name, member) is not None
-
-
-def is_hidden(name: str, member: object) -> bool:
-    """Return whether to leave a class member out of the reference."""
-    return name in INTERNAL or is_alias(name, member)
 
 
 def hide_attributes(*event: Any) -> None:
@@ -112,22 +97,6 @@ class PublicModule(SphinxDirective):
         return self.parse_text_to_nodes("\n".join(lines), allow_section_headings=True)
 
 
-class OldNames(SphinxDirective):
-    """List the aliases in a table: those of `modules`, or the `members` and keywords of what is documented."""
-
-    required_arguments = 1
-
-    def run(self) -> list[Node]:
-        """Expand to the table, which the page's Markdown parser reads."""
-        if self.arguments == ["modules"]:
-            return self.parse_text_to_nodes(old_names.table(old_names.in_modules()))
-        pages = "".join(page.read_text() for page in sorted((ROOT / "docs/api").glob("*.md")))
-        with mock(self.config.autodoc_mock_imports):
-            modules = [importlib.import_module(name) for name in re.findall(r"public-module:: (\S+)", pages)]
-        public = [getattr(module, name) for module in modules for name in exports(module.__name__)]
-        return self.parse_text_to_nodes(old_names.table(old_names.in_members(public)))
-
-
 def context_manager_signature(*event: object) -> tuple[object, str] | None:
     """Show that a function decorated with `contextmanager` or `asynccontextmanager` returns a context manager."""
     *_, function, _options, parameters, returns = event
@@ -149,8 +118,7 @@ def runtime_members_last(_app: Sphinx, _domain: str, _kind: str, content: desc_c
 def setup(app: Sphinx) -> None:
     """Register the directives and the autodoc hooks."""
     app.add_directive("public-module", PublicModule)
-    app.add_directive("old-names", OldNames)
     app.connect("autodoc-process-signature", context_manager_signature)
-    app.connect("autodoc-skip-member", lambda _app, _kind, name, member, *_: is_hidden(name, member) or None)
+    app.connect("autodoc-skip-member", lambda _app, _kind, name, *_: name in INTERNAL or None)
     app.connect("autodoc-process-docstring", hide_attributes, priority=400)  # before Napoleon converts the section
     app.connect("object-description-transform", runtime_members_last)

@@ -40,7 +40,6 @@ from links.logs import log, log_fields
 from links.publishing import Confirmation, publish_in_rounds
 from links.replacing import check_not_replaced
 from links.sharing import ConnectionState, SharedConnection
-from settlement.aliases import AttributeAlias, InheritsKeywordAliases, ShadowableAlias, keyword_aliases, link_overrides
 from settlement.attempts import REPLAY_HEADER, RETRY_HEADER
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, publishable
 from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, WORKER_HEADER, FailureRecord
@@ -59,18 +58,14 @@ __all__ = [
     "JobQueue",
     "Link",
     "Lost",
-    "Order",
-    "Presence",
     "Publisher",
     "QueueAdmin",
     "Received",
     "SchedulingPublisher",
     "Settlement",
     "SettlementMode",
-    "Settles",
     "Source",
     "Verdict",
-    "beside",
     "in_background",
     "log",
     "log_fields",
@@ -193,7 +188,7 @@ status.
 def _ignore_degraded(what: str, why: str | None) -> None: ...
 
 
-class Link(InheritsKeywordAliases, ABC, Generic[R]):
+class Link(ABC, Generic[R]):
     """An attachment to a source, which receives and settles messages until it is detached or lost.
 
     A link is never reused. After a failure, the runtime cancels its handlers, and calls `Source.attach` for a new one.
@@ -252,14 +247,9 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
     overlap_from: int | None = None
     prefetch: int | None = None
 
-    def __init_subclass__(cls, **options: Any) -> None:
-        super().__init_subclass__(**options)
-        link_overrides(cls, settlement_deferred="undo")
-
     # --- required
 
     @abstractmethod
-    @keyword_aliases(limit="room")
     async def receive(self, limit: int) -> Sequence[Received[R]]:
         """Wait for messages.
 
@@ -283,7 +273,6 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
         """Stop fetching messages, for a drain or a pause. The runtime will not call `receive` again."""
 
     @abstractmethod
-    @keyword_aliases(settlements="orders")
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
         """Apply settlement actions in order.
 
@@ -430,21 +419,8 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
             received: A delivery of a failed batch, or one that a `Breaker` keeps.
         """
 
-    # --- at most once
 
-    def let_go(self, received: Received[R]) -> None:
-        """Release an at-most-once delivery after its handler has finished. Calls `forget` by default.
-
-        Args:
-            received: The delivery, which needs no settlement.
-        """
-        self.forget(received)
-
-    # Released names; see docs/compatibility.md.
-    undo = settlement_deferred
-
-
-class Source(InheritsKeywordAliases, ABC, Generic[R]):
+class Source(ABC, Generic[R]):
     """A queue, topic, table or subscription to consume from. Constructing a source does no I/O.
 
     Attributes:
@@ -511,7 +487,6 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
         """
 
     @abstractmethod
-    @keyword_aliases(close_timeout="goodbye")
     def attach(
         self,
         subscription: str,
@@ -524,8 +499,7 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
     ) -> AbstractAsyncContextManager[Link[R]]:
         """Attach a link for the duration of an `async with` block.
 
-        On exit, the link detaches and releases its unsettled deliveries. An override that does not declare `limit` and
-        `size` is called without them.
+        On exit, the link detaches and releases its unsettled deliveries.
 
         Args:
             subscription: The subscription name to show in errors and logs.
@@ -685,7 +659,7 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
         return (self.broker,)
 
 
-class Publisher(InheritsKeywordAliases, ABC):
+class Publisher(ABC):
     """A sender of messages to one address. It can also serve as `Policy.dead_letter`, even on another transport.
 
     Applications call `publish` and `publish_many`, or `send` if they have an `OutgoingMessage`. A transport has to
@@ -735,7 +709,6 @@ class Publisher(InheritsKeywordAliases, ABC):
         return await self.send(OutgoingMessage(body, headers, key))
 
     @abstractmethod
-    @keyword_aliases(message="letter")
     async def send(self, message: OutgoingMessage) -> str | None:
         """Publish an `OutgoingMessage`. This method waits and raises in the same way as `publish`.
 
@@ -1075,7 +1048,7 @@ class Creation:
     optional: bool = attrs.field(default=False, kw_only=True)
 
 
-class Broker(InheritsKeywordAliases, ABC):
+class Broker(ABC):
     """A client for one server, which creates sources and publishers and manages their connection.
 
     Applications pass a broker to `actors.App`, or call `publisher` and the transport's methods that create sources,
@@ -1087,8 +1060,6 @@ class Broker(InheritsKeywordAliases, ABC):
 
     Attributes:
         name: The URL without credentials, to show in errors and logs.
-        state: The current `ConnectionState`.
-        connection_count: The number of times that the broker has connected.
         job_options: For the runtime: the options that `actors.App` may use on this transport; it refuses the others by
             name. `table`, `unique_key`, `priority`, `ordered`, `fair` and `lease` are passed to `job_queue`. `delay`,
             `due` and `priority` go to the publisher's `publish`, and `unique_key` to its `publish_unique`.
@@ -1096,20 +1067,13 @@ class Broker(InheritsKeywordAliases, ABC):
 
     name: str
     job_options: AbstractSet[str] = frozenset()
-    state = ShadowableAlias[ConnectionState]("_shared_connection.state")
-    connection_count = ShadowableAlias[int]("_shared_connection.count")
 
     def __init__(self, name: str) -> None:
         self.name = name
         self._shared_connection = SharedConnection(self)
         self._opened_in_run: trio.lowlevel.TrioToken | None = None
 
-    def __init_subclass__(cls, **options: Any) -> None:
-        super().__init_subclass__(**options)
-        link_overrides(cls, check_same_run="check_home")
-
     @abstractmethod
-    @keyword_aliases(close_timeout="goodbye")
     async def run(
         self, close_timeout: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
@@ -1191,7 +1155,6 @@ class Broker(InheritsKeywordAliases, ABC):
         """
         return ()
 
-    @keyword_aliases(close_timeout="goodbye")
     @asynccontextmanager
     async def connect(self, close_timeout: Duration = 5.0) -> AsyncGenerator[None, None]:
         """Connect for the duration of an `async with` block, without reconnecting.
@@ -1251,6 +1214,16 @@ class Broker(InheritsKeywordAliases, ABC):
             self._become(ConnectionState.DOWN)
 
     @property
+    def state(self) -> ConnectionState:
+        """The current state of the connection."""
+        return self._shared_connection.state
+
+    @property
+    def connection_count(self) -> int:
+        """The number of times that the broker has connected."""
+        return self._shared_connection.count
+
+    @property
     def is_open(self) -> bool:
         """Whether the broker is open. An open broker may be temporarily disconnected."""
         return self._shared_connection.is_open
@@ -1306,15 +1279,3 @@ class Broker(InheritsKeywordAliases, ABC):
 
     def _become(self, state: ConnectionState) -> None:
         self._shared_connection.become(state)
-
-    # Released names; see docs/compatibility.md.
-    check_home = check_same_run
-    lives = AttributeAlias("_shared_connection.count")
-    presence = AttributeAlias("_shared_connection.state")
-
-
-# Released names; see docs/compatibility.md.
-Order = Settlement
-Presence = ConnectionState
-Settles = SettlementMode
-beside = in_background

@@ -25,10 +25,8 @@ from __future__ import annotations
 
 __all__ = [
     "AlreadySettled",
-    "CallBroken",
     "ConnectionBroken",
     "LeaseLost",
-    "LetGo",
     "LinkBroken",
     "LinkError",
     "LinkRefused",
@@ -39,7 +37,6 @@ __all__ = [
     "SettlementError",
     "SettlementUnknown",
     "TransactionEnded",
-    "TransactionHeld",
     "TransactionUsageError",
 ]
 
@@ -158,9 +155,3 @@ class TransactionEnded(SettlementUnknown):
 
 class TransactionUsageError(RuntimeError):
     """A handler transaction was misused, for example by using its connection after the `async with` block."""
-
-
-# Released names; see docs/compatibility.md.
-CallBroken = OperationFailed
-LetGo = AlreadySettled
-TransactionHeld = TransactionUsageError

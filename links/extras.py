@@ -22,7 +22,7 @@ REQUIREMENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "cron": ("cronsim>=2.7,<3",),
     "prometheus": ("prometheus-client>=0.20",),
     "opentelemetry": ("opentelemetry-api>=1.27,<2",),
-    "cli": ("click>=8.1", "rich>=13", "hypercorn>=0.17", "h11>=0.16"),
+    "cli": ("click>=8.1", "rich>=13", "h11>=0.16"),
 }
 """The requirements of each extra, as in pyproject.toml.
 

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, Final, Protocol, TypeVar, cast
 
-from links.abc import Broker, Link, Lost, Received, Source
+from links.abc import Broker, Link, Received, Source
 from links.cleanup import CleanupLimit as CleanupLimit  # noqa: PLC0414 -- for the runtime and the transports
 from links.cleanup import cleaning_up as cleaning_up  # noqa: PLC0414 -- the same
 from links.either_loop import SHARED_RUN as SHARED_RUN  # noqa: PLC0414 -- for the runtime
@@ -22,7 +22,6 @@ from links.replacing import check_not_replaced as check_not_replaced  # noqa: PL
 from links.replacing import redirected as redirected  # noqa: PLC0414 -- for the transports
 from links.sharing import Role as Role  # noqa: PLC0414 -- for the runtime
 from links.sharing import SharedConnection
-from settlement.callables import argument_problem
 from settlement.delivery import Delivery
 from settlement.failures import FailureRecord
 from settlement.limits import Limit
@@ -35,10 +34,7 @@ _TRIO_FUNCTION: Final = "_settlement_trio_function"
 
 
 def connection_of(broker: Broker) -> SharedConnection:
-    """Return a broker's shared connection.
-
-    Code that accepts any broker reads the state from there, because a subclass may have its own `state`.
-    """
+    """Return a broker's shared connection."""
     return broker._shared_connection  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
@@ -55,13 +51,6 @@ def using(
     `waiting` encloses any wait for an earlier user of the broker to connect it.
     """
     return connection_of(broker).visit(close_timeout, waiting)
-
-
-def adapt_lost_callback(lost: Callable[..., None]) -> Lost:
-    """Wrap a one-argument `lost(received)` callback so that it accepts a status. Return any other unchanged."""
-    if argument_problem(lost, "received", "line"):
-        return lambda received, _: lost(received)
-    return lost
 
 
 LINK: Final = "the link"

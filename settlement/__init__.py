@@ -32,8 +32,6 @@ __all__ = [
     "FinalStatus",
     "Hold",
     "Ledger",
-    "Letter",
-    "Line",
     "Native",
     "Outcome",
     "OutgoingMessage",
@@ -46,7 +44,3 @@ __all__ = [
     "Stored",
     "Wait",
 ]
-
-# Released names; see docs/compatibility.md.
-Letter = OutgoingMessage
-Line = FinalStatus

@@ -70,7 +70,6 @@ __all__ = [
     "Rejected",
     "Settle",
     "SettlementAction",
-    "Verb",
     "decide",
 ]
 
@@ -413,7 +412,3 @@ def _dead_letter_step(delivery: Delivery[Any], policy: Policy, *, is_retry: bool
         raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
     notice = dead_letter_notice(delivery.attempt, policy.max_attempts, policy.dead_letter) if is_retry else None
     return Publish(OutgoingMessage.of(delivery), policy.dead_letter), notice
-
-
-# Released names; see docs/compatibility.md.
-Verb: TypeAlias = SettlementAction

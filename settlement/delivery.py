@@ -9,16 +9,13 @@ from typing import Any, Generic, Protocol, TypeVar, cast, runtime_checkable
 
 import attrs
 
-from settlement.aliases import keyword_aliases
 from settlement.outcomes import Duration, as_optional_seconds, seconds
 
 __all__ = [
     "NO_HEADERS",
     "Delivery",
     "Destination",
-    "Letter",
     "OutgoingMessage",
-    "check_letter",
     "check_message",
     "decoded",
     "name_of",
@@ -275,8 +272,3 @@ def check_message(message: OutgoingMessage, *, priorities: bool = False, sets: b
 def name_of(to: str | Destination) -> str:
     """Return the name to show in errors and logs for `to`, which is a name or a publisher."""
     return to if isinstance(to, str) else to.name
-
-
-# Released names; see docs/compatibility.md.
-Letter = OutgoingMessage
-check_letter = keyword_aliases(message="letter")(check_message)

@@ -65,7 +65,7 @@ class FailureRecord:
     source: str
     time: datetime
     place: str = ""
-    # Not compared, so that programs which compare with the earlier fields keep working.
+    # Not compared, because they say who has recorded the failure, and not which failure it is.
     host: str | None = attrs.field(default=None, kw_only=True, eq=False)
     pid: int | None = attrs.field(default=None, kw_only=True, eq=False)
 

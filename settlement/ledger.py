@@ -17,8 +17,6 @@ from typing import TypeAlias
 
 import attrs
 
-from settlement.aliases import keyword_aliases, renamed_field
-
 __all__ = [
     "Balance",
     "CopiesLost",
@@ -28,7 +26,6 @@ __all__ = [
     "Entry",
     "FinalStatus",
     "Ledger",
-    "Line",
     "Took",
 ]
 
@@ -147,7 +144,6 @@ class Balance:
         return f"{self.left} {self.name} = {terms}{mismatch}"
 
 
-@renamed_field("in_hand", "in_flight")
 @attrs.define
 class Ledger:
     """Counters that account for every delivery and every retry copy of one subscription.
@@ -183,16 +179,11 @@ class Ledger:
     superseded: int = 0
     unsettled: int = 0
     unknown: int = 0
-    in_hand: int = attrs.field(default=0, alias="in_flight")
+    in_flight: int = 0
     owed: int = 0
     published: int = 0
     lost: int = 0
     waiting: int = 0
-
-    @property
-    def in_flight(self) -> int:
-        """Deliveries that were received and have no final status yet."""
-        return self.in_hand
 
     def enter(self, entry: Entry) -> None:
         """Add an entry to the counters.
@@ -219,7 +210,6 @@ class Ledger:
             case CopiesLost():
                 self.lost += count
 
-    @keyword_aliases(in_flight="in_hand")
     def snapshot(self, *, in_flight: int, waiting: int) -> Ledger:
         """Copy the counters.
 
@@ -248,7 +238,3 @@ class Ledger:
     def balanced(self) -> bool:
         """Whether both equations hold."""
         return self.deliveries.difference == 0 and self.copies.difference == 0
-
-
-# Released names; see docs/compatibility.md.
-Line = FinalStatus

@@ -29,7 +29,7 @@ from settlement.outcomes import Ack, Drop, Retry, RetryAfter, as_seconds
 from settlement.plans import CapReached, Plan, Publish, Wait, dead_letter_notice
 from settlement.policy import DeadLetter, Ending, Policy, RetryDecision, is_uncounted
 
-__all__ = ["Accept", "Delays", "Facts", "PutBack", "Reject", "SettlementAction", "Verb", "decide"]
+__all__ = ["Accept", "Delays", "Facts", "PutBack", "Reject", "SettlementAction", "decide"]
 
 
 @attrs.frozen
@@ -159,7 +159,3 @@ def _dead_letter(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> 
         instead=PutBack(),
         notice=dead_letter_notice(delivery.attempt, policy.max_attempts, policy.dead_letter) if is_retry else None,
     )
-
-
-# Released names; see docs/compatibility.md.
-Verb: TypeAlias = SettlementAction

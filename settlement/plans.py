@@ -27,7 +27,6 @@ __all__ = [
     "Publish",
     "Step",
     "TooLong",
-    "Unsaid",
     "Unsayable",
     "Wait",
 ]
@@ -166,10 +165,6 @@ class Unsayable:
             f"{self.outcome}() has no effect: in at-most-once mode the message was removed from the broker on arrival; "
             "use settle=AT_LEAST_ONCE if the handler's outcome should decide"
         )
-
-
-# Released names; see docs/compatibility.md.
-Unsaid = Unsayable
 
 
 @attrs.frozen

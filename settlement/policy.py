@@ -9,14 +9,13 @@ from typing import Any, TypeAlias
 
 import attrs
 
-from settlement.aliases import link_overrides
 from settlement.backoff import Backoff
 from settlement.callables import sync_call_problem
 from settlement.delivery import Delivery, Destination, name_of
 from settlement.groups import leaves
 from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter, describe_invalid
 
-__all__ = ["Answer", "DeadLetter", "Ending", "FailFast", "FailureAnswer", "Policy", "RetryDecision", "Turn", "positive"]
+__all__ = ["Answer", "DeadLetter", "Ending", "FailFast", "FailureAnswer", "Policy", "RetryDecision", "positive"]
 
 
 def positive(name: str, value: object) -> int:
@@ -203,12 +202,6 @@ class Policy:
             return RetryDecision.BACK
         return RetryDecision.DISCARD if self.dead_letter is None else RetryDecision.DEAD_LETTER
 
-    turn = retry_decision  # a released name; see docs/compatibility.md
-
-    def __init_subclass__(cls, **options: Any) -> None:
-        super().__init_subclass__(**options)
-        link_overrides(cls, retry_decision="turn")
-
     def overrun(self, delivery: Delivery[Any]) -> int:
         """Count the redeliveries past the retry limit, for `isolate_crashes`.
 
@@ -304,7 +297,3 @@ def is_uncounted(outcome: RetryAfter, delivery: Delivery[Any], policy: Policy) -
     return of the message would start crash isolation again.
     """
     return not outcome.counted and not policy.overrun(delivery)
-
-
-# Released names; see docs/compatibility.md.
-Turn = RetryDecision

@@ -30,7 +30,7 @@ from settlement.outcomes import Ack, Drop, Duration, Retry, RetryAfter, seconds
 from settlement.plans import CapReached, DelayBeyondLease, Outlived, Plan, Publish, Wait, counted_anyway
 from settlement.policy import DeadLetter, Ending, Policy
 
-__all__ = ["CAP_RANGE", "Acknowledge", "Facts", "Nack", "SettlementAction", "Verb", "check", "decide"]
+__all__ = ["CAP_RANGE", "Acknowledge", "Facts", "Nack", "SettlementAction", "check", "decide"]
 
 CAP_RANGE = range(5, 101)
 """The values of `max_attempts` that a Pub/Sub dead-letter policy accepts, 5 to 100."""
@@ -184,7 +184,3 @@ def _dead_letter(delivery: Delivery[Any], policy: Policy) -> Plan[SettlementActi
         raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
     step = Publish(OutgoingMessage.of(delivery), policy.dead_letter)
     return Plan(FinalStatus.DEAD_LETTERED, Acknowledge(), before=(step,), instead=Nack())
-
-
-# Released names; see docs/compatibility.md.
-Verb: TypeAlias = SettlementAction

@@ -36,8 +36,6 @@ from settlement.policy import DeadLetter, Ending, Policy, RetryDecision, is_unco
 __all__ = [
     "EVENTS",
     "AdvisoryLock",
-    "Claim",
-    "ClaimForm",
     "ClaimStrategy",
     "Column",
     "Custom",
@@ -52,7 +50,6 @@ __all__ = [
     "RecordFailure",
     "RowLock",
     "SettlementAction",
-    "Verb",
     "check",
     "decide",
     "lease_of",
@@ -507,12 +504,6 @@ def _dead_letter(
         instead=PutBack(facts.counts),
         notice=notice,
     )
-
-
-# Released names; see docs/compatibility.md.
-Claim: TypeAlias = ClaimStrategy
-ClaimForm: TypeAlias = ClaimStrategy
-Verb: TypeAlias = SettlementAction
 
 
 def id_change(old: str, new: str) -> bytes:

@@ -168,9 +168,9 @@ def test_there_are_no_import_cycles() -> None:
         pytest.fail(" -> ".join(error.args[1]))
 
 
-@for_each([path for path in PATHS if within(name_of(path), "settlement") and path.stem != "aliases"])
+@for_each([path for path in PATHS if within(name_of(path), "settlement")])
 def test_settlement_never_awaits(path: Path) -> None:
-    """Decisions are synchronous. `aliases` is exempt because it wraps the async functions of other packages."""
+    """Decisions are synchronous."""
     waits = (ast.AsyncFunctionDef, ast.Await, ast.AsyncFor, ast.AsyncWith)
     assert not [node.lineno for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, waits)]
 

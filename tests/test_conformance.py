@@ -835,7 +835,7 @@ async def test_a_forgotten_message_may_wait_for_its_lease(autojump_clock: trio.t
 
 
 class HarnessWithoutFaults(Harness):
-    """Has only the methods that the released versions ask for."""
+    """Has only the methods that every harness must have."""
 
     capabilities = SHAPES["lease"]
 
@@ -869,10 +869,10 @@ async def test_a_check_without_its_hook_is_skipped(check: Check, autojump_clock:
 async def test_a_link_that_does_not_declare_keeps_leases_needs_no_outage(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    class ReleasedHarness(FaultyHarness):
+    class HarnessWithoutOutages(FaultyHarness):
         cut_off = Harness.cut_off
 
-    assert await run_all(ReleasedHarness(SHAPES["lease"]), [each for each in CHECKS if "F-5" in each.rules]) == {}
+    assert await run_all(HarnessWithoutOutages(SHAPES["lease"]), [each for each in CHECKS if "F-5" in each.rules]) == {}
 
 
 class CutsSlowly(MemoryHarness):

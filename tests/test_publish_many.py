@@ -5,11 +5,12 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from links.abc import Publisher
 from links.amqp import AmqpBroker
 from links.errors import LinkBroken, NotConnected, PublishNotAccepted
+from links.memory import MemoryBroker
 from links.testing import CheckContext
 from settlement import OutgoingMessage
-from tests.compat.old_transport import OldBroker
 from tests.support.amqp_fixtures import take
 from tests.support.every_transport import embedded_pubsub, stack, transport
 from tests.support.rabbitmq_fixtures import shapes
@@ -134,8 +135,17 @@ async def test_a_silent_broker_is_given_a_bounded_amount_and_the_call_can_be_can
 
 
 async def test_a_publisher_that_has_only_send_publishes_in_order_up_to_the_first_failure():
-    broker = OldBroker()
-    async with broker.connect():
+    sent = []
+
+    class OnlySends(Publisher):
+        broker, name = MemoryBroker(), "q"
+
+        async def send(self, message):
+            if message.body == b"c":
+                raise PublishNotAccepted("the queue is full")
+            sent.append(message.body)
+
+    async with OnlySends.broker.connect():
         with pytest.raises(PublishNotAccepted) as refused:
-            await broker.publisher("q").publish_many([b"a", OutgoingMessage(b"b"), None, b"d"])
-    assert (refused.value.confirmed, [body for body, _ in broker.ready]) == ({0, 1}, [b"a", b"b"])
+            await OnlySends().publish_many([b"a", OutgoingMessage(b"b"), b"c", b"d"])
+    assert (refused.value.confirmed, sent) == ({0, 1}, [b"a", b"b"])

@@ -64,12 +64,12 @@ async def retry_five_times(test, job):
     assert (test.dead(job), test.runtime.ledger(job.name).received) == ([7], 12)
 
 async def test_the_default_backoff():
-    async with app.in_memory() as test:
+    async with app.testing() as test:
         await retry_five_times(test, MAIL)
 
 @pytest.fixture
 async def running():
-    async with app.in_memory() as test:
+    async with app.testing() as test:
         yield test
 
 async def test_a_backoff_of_hours_with_a_fixture(running):

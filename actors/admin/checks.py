@@ -14,7 +14,6 @@ from actors.admin.queues import CLOSE_TIMEOUT, reaching, responding
 from actors.admin.ticks import tick_queues, waiting_ticks
 from actors.running_subscription import warn_of_default_drop
 from actors.schedule import Schedule, tick_key
-from actors.session.traits import attach
 from actors.subscription import AnySubscription, BatchSubscription, in_flight_limit
 from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_of, warn_of_doubtful_times
 from actors.supervision.stored_delay_relay import relay_subscriptions
@@ -235,7 +234,7 @@ async def _start(subscription: AnySubscription, stack: AsyncExitStack) -> bool:
         await admin.check_uncounted(name)
     if not can_attach:
         return False
-    link = attach(source, name, lambda _received, _status: None, CLOSE_TIMEOUT, policy, limit=limit, size=size)
+    link = source.attach(name, lambda _received, _status: None, CLOSE_TIMEOUT, policy, limit=limit, size=size)
     await stack.enter_async_context(link)
     return True
 

@@ -23,7 +23,6 @@ from typing import Any, Final, Protocol, runtime_checkable
 import trio
 
 from actors.admin.queues import CLOSE_TIMEOUT, responding
-from actors.session.traits import attach
 from links.abc import Browser, Depth, Link, QueueAdmin, Received, Settlement, SettlementMode, Source, in_background, log
 from links.errors import LinkBroken, LinkError, OperationFailed
 from links.runtime import READING_POLICY
@@ -71,7 +70,7 @@ async def browsing(
     with suppress(ValueError):
         source.limit(1, BATCH)  # lets the source size its prefetch
     browser = _LinkBrowser(admin, source, await admin.depth(), max_held, idle)
-    async with attach(source, admin.name, browser.lost, CLOSE_TIMEOUT, READING_POLICY, limit=max_held) as browser.link:
+    async with source.attach(admin.name, browser.lost, CLOSE_TIMEOUT, READING_POLICY, limit=max_held) as browser.link:
         try:
             async with in_background(browser.renew):
                 yield browser

@@ -31,7 +31,6 @@ from actors.app.calling import Loop
 from actors.app.choice import Choice
 from actors.app.handlers import check_annotation
 from actors.app.harness import AppParts, Harness
-from actors.app.in_memory import AppTest
 from actors.app.inventory import Inventory, unhandled_jobs
 from actors.app.job_log import with_job_log
 from actors.app.job_sets import check_one_store, store_of
@@ -776,22 +775,6 @@ class App(Generic[S]):
             publish_many=self.publish_many,
         )
         return Harness(parts, broker, crash)
-
-    @asynccontextmanager
-    async def in_memory(self, *, lifespan: Lifespan[S] | None = None) -> AsyncGenerator[AppTest, None]:
-        """Run the app on a new `MemoryBroker` during an `async with` block, as `testing` does without a broker.
-
-        Args:
-            lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
-
-        Yields:
-            An object with the methods `finished`, `dead` and `waiting`.
-
-        Cancellation:
-            As for `open`.
-        """
-        async with self.testing(lifespan=lifespan) as test:
-            yield test
 
     def _placement_in_harness(self, broker: Broker | None) -> PlacementInHarness:
         """Put every job on a test's broker, which is a new `MemoryBroker` by default. Raises `ValueError`."""

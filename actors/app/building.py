@@ -166,7 +166,7 @@ def placed_schedule(schedule: Schedule, placement: Placement, loop: Loop) -> Sch
     if isinstance(target, SchedulingPublisher):
         target = placement.moved(target, f"the target of schedule {schedule.name!r}")
     elif loop == "asyncio":
-        target = scheduled_on_asyncio(schedule.name, target)
+        target = scheduled_on_asyncio(target)
     if target is schedule.target:
         return schedule
     placed = copy.copy(schedule)

@@ -22,7 +22,6 @@ from actors.session.handler_threads import call_in_own_thread
 from actors.session.raised import note_raised
 from actors.session.thread_calls import THREAD_CALLS
 from actors.subscription import is_async
-from links.abc import log
 from links.runtime import is_trio_function
 from settlement.groups import raise_bare
 
@@ -144,28 +143,13 @@ async def _await_in_context(awaitable: Awaitable[object], context: Context) -> o
     return await awaitable
 
 
-def scheduled_on_asyncio(name: str, function: AsyncFunction) -> AsyncFunction:
-    """Return a trio function that calls the function of a schedule on the application's asyncio loop.
-
-    A program that was written for release 0.3.0 may expect trio here, so a function that needs trio is moved to it.
-    """
-    on_trio = _on_loop(function, "trio")
-    on_asyncio = _on_loop(function, "asyncio")
-    needs_trio = False
+def scheduled_on_asyncio(function: AsyncFunction) -> AsyncFunction:
+    """Return a trio function that calls the function of a schedule on the application's asyncio loop."""
+    on_asyncio = _on_asyncio(function)
 
     async def call() -> None:
-        nonlocal needs_trio
-        if needs_trio:
-            await on_trio()
-            return
         try:
             await on_asyncio()
-        except Exception as error:
-            if not lacks_trio(error):
-                raise
-            log.warning("schedule %r: its function needs trio, so it is called again on trio: %s", name, error)
-            await on_trio()  # noqa: ASYNC120 -- the first error has been logged
-            needs_trio = True
         except BaseExceptionGroup as group:
             # A call that ends before it has begun says so, to spare a delivery's attempt. A schedule has no attempts.
             _, reason = group.split(NeverBegan)

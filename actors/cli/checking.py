@@ -6,7 +6,6 @@ from datetime import timedelta
 from functools import partial
 from typing import Final
 
-import attrs
 import click
 import trio
 
@@ -47,7 +46,7 @@ def check(terminal: Terminal, application: Application, *, strict: bool) -> int:
         terminal.note("info", text, subscription=name)
     for each in findings:
         if terminal.as_json:
-            terminal.json({**attrs.asdict(each), "message": each.text})
+            terminal.json({"subscription": each.subscription, "level": each.level, "message": each.text})
         else:
             style = "red" if each.level == "error" else ""
             terminal.line(f"{each.subscription}: {each.level}: {each.text}", style)

@@ -49,9 +49,6 @@ def command() -> None:
     "dead_letters", "has_handler", "paused", "paused_at", "error" and any "limits". cancel-ticks reports "schedule" and
     "tick". publish reports "total", "done" and "incomplete", and ranges of lines in "confirmed", "in_doubt" and
     "unpublished". jobs show adds "progress" for a closing job.
-
-    Some values also appear under an older key: "dead-lettered" and "in flight" in run, "table" in create,
-    "text" in check, and "dead" in stats.
     """
 
 

@@ -57,7 +57,7 @@ def _create(terminal: Terminal, subscription: str, creation: Creation, reported:
     if terminal.as_json:
         place = {"subscription": subscription, "broker": broker, "kind": kind, "name": name}
         result = {"action": "create", "dry_run": dry_run, "sql": creation.sql if dry_run else None, "error": error}
-        terminal.json({**place, "table": name if kind == "table" else None, **result})
+        terminal.json({**place, **result})
     elif dry_run and creation.sql is None:
         terminal.line(f"-- {kind} {name!r} on {broker}")  # a comment, so that the output remains a SQL script
     elif dry_run and creation.sql is not None:

@@ -247,16 +247,14 @@ def run_now(terminal: Terminal, application: Application, **options: Any) -> int
 @jobs.command()
 @with_application
 @click.option("--even-running", is_flag=True, help="Do not skip those of the selected jobs that are running.")
-@click.option("--running", is_flag=True, hidden=True)  # The earlier name, which reads like a filter.
 @with_options(SUBSCRIPTION, *CHANGES, *JOB_FILTERS, YES)
-def delete(terminal: Terminal, application: Application, *, even_running: bool, running: bool, **options: Any) -> int:
+def delete(terminal: Terminal, application: Application, *, even_running: bool, **options: Any) -> int:
     """Permanently delete jobs, after asking.
 
     Without a terminal, this needs --yes. A job that is running, or starts meanwhile, is skipped and reported.
     """
     subscription = choose(subscriptions_of(application), options["name"])
     browsing = Browsing(terminal, subscription.name, _VIEW, options)
-    even_running = even_running or running
     method = partial(Jobs(subscription).delete, running=even_running)
     selection = selection_of(options, deleting=True)
     select = selection.select

@@ -84,7 +84,6 @@ class _Row:
             **attrs.asdict(self.depth),
             "dead_letters": self.dead_letters,
             "error": self.error,
-            "dead": self.dead_letters,  # a released key
             "has_handler": self.has_handler,
             "paused": self.paused,
             "paused_at": None if self.paused_at is None else self.paused_at.isoformat(),

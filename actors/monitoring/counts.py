@@ -8,8 +8,8 @@ _DELIVERIES = ("received", *(each.name.lower() for each in FinalStatus), "in_fli
 
 
 def delivery_counts(ledger: Ledger) -> dict[str, int]:
-    """Return the counts of deliveries, also under the released keys `dead-lettered` and `in flight`."""
-    return {name: getattr(ledger, name) for name in _DELIVERIES} | dict(ledger.deliveries.right)
+    """Return the counts of deliveries."""
+    return {name: getattr(ledger, name) for name in _DELIVERIES}
 
 
 def copy_counts(ledger: Ledger) -> dict[str, int]:

@@ -135,7 +135,6 @@ def _queue(subscription: AnySubscription, job: JobFacts) -> dict[str, object]:
 def _consumer(subscription: AnySubscription, statistics: Statistics, ledger: Ledger) -> dict[str, object]:
     error, error_age = statistics.latest_error or (None, None)
     return {
-        "name": subscription.name,  # a released key
         "concurrency": subscription.concurrency,
         "rate": subscription.rate,
         "lease": subscription.source.lease,

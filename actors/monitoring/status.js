@@ -350,8 +350,7 @@ function drawSchedules({ schedules }) {
 // The ledgers and the actors
 
 function drawLedgers({ subscriptions }) {
-  const isAlias = (key) => /\W/.test(key);
-  const keys = Object.keys(subscriptions[0]?.deliveries ?? {}).filter((key) => !isAlias(key));
+  const keys = Object.keys(subscriptions[0]?.deliveries ?? {});
   const columns = [
     { label: "Job", className: "name", content: (job) => bold(job.subscription) },
     ...keys.map((key) => ({ label: key.replace("_", " "), content: (job) => count(job.deliveries[key]) })),

@@ -7,7 +7,6 @@ from typing import Literal
 import attrs
 
 from actors.state import SubscriptionState
-from settlement.aliases import renamed_field
 
 __all__ = ["Health", "Problem", "RunningCall", "Statistics"]
 
@@ -46,8 +45,7 @@ class Health:
     state: Literal["starting", "running", "draining", "stopped"]
     ready: bool
     problems: tuple[Problem, ...] = ()
-    # Not compared or shown, so that programs which rely on the earlier fields keep working.
-    limited: tuple[tuple[str, str], ...] = attrs.field(default=(), eq=False, repr=False)
+    limited: tuple[tuple[str, str], ...] = ()
 
     @property
     def live(self) -> bool:
@@ -75,7 +73,6 @@ class RunningCall:
     age: float
 
 
-@renamed_field("in_hand", "in_flight")
 @attrs.frozen
 class Statistics:
     """A snapshot of one subscription's state.
@@ -101,21 +98,15 @@ class Statistics:
 
     attached: bool
     degraded: tuple[str, ...]
-    in_hand: int = attrs.field(alias="in_flight")
+    in_flight: int
     waiting: int
     restarts: int
     paused: bool = False
-    # Not compared, so that programs which compare with the earlier fields keep working.
-    state: SubscriptionState = attrs.field(default=SubscriptionState.ATTACHING, eq=False)
-    reason: str = attrs.field(default="", eq=False)
-    oldest_handler: float | None = attrs.field(default=None, eq=False)
-    breaker: str | None = attrs.field(default=None, eq=False)
-    duplicates: int = attrs.field(default=0, eq=False)
-    latest_error: tuple[str, float] | None = attrs.field(default=None, eq=False)
-    failures: int = attrs.field(default=0, eq=False)
-    failed_calls: int = attrs.field(default=0, eq=False)
-
-    @property
-    def in_flight(self) -> int:
-        """Deliveries that were received and have no final status yet."""
-        return self.in_hand
+    state: SubscriptionState = SubscriptionState.ATTACHING
+    reason: str = ""
+    oldest_handler: float | None = None
+    breaker: str | None = None
+    duplicates: int = 0
+    latest_error: tuple[str, float] | None = None
+    failures: int = 0
+    failed_calls: int = 0

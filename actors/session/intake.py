@@ -15,11 +15,10 @@ from actors.session.limited_backlog import LimitedBacklog
 from actors.session.postponer import Postponer
 from actors.session.receive_failures import ReceiveFailures
 from actors.session.services import Services
-from actors.session.traits import Traits
 from actors.session.worker_pool import WorkerPool
 from actors.state import Activity, SessionEnd
 from actors.supervision.supervisor import TRANSIENT
-from links.abc import Link, Received, log, log_fields
+from links.abc import Link, Received, Source, log, log_fields
 from links.errors import OperationFailed
 
 __all__ = ["Intake", "SessionParts"]
@@ -31,7 +30,7 @@ class SessionParts:
 
     Attributes:
         link: The link.
-        traits: The optional attributes of the link and its source.
+        source: The source to which the link is attached.
         in_flight: The deliveries that have no final status yet.
         backlog: The deliveries that wait for a worker.
         keeper: The lease keeper, if the source has leases.
@@ -42,7 +41,7 @@ class SessionParts:
     """
 
     link: Link[Any]
-    traits: Traits
+    source: Source[Any]
     in_flight: InFlight
     backlog: Backlog
     keeper: LeaseKeeper | None
@@ -50,6 +49,16 @@ class SessionParts:
     size: int
     for_probe: bool
     isolated: bool
+
+    @property
+    def can_detach(self) -> bool:
+        """Whether a pause may release the prefetched deliveries and close the link."""
+        return self.link.detaches_on_pause and not self.source.at_most_once
+
+    @property
+    def keeps_leases(self) -> bool:
+        """Whether the link stays attached during an outage."""
+        return self.link.keeps_leases and self.source.lease is not None
 
 
 class Intake:
@@ -59,7 +68,7 @@ class Intake:
         self.activity = Activity.ALONE if session.isolated else Activity.RECEIVING
         self.end: SessionEnd | None = None
         """Why the session has stopped receiving, or None while it receives."""
-        self.failures = ReceiveFailures(services, session.link, changed, keeps_leases=session.traits.keeps_leases)
+        self.failures = ReceiveFailures(services, session.link, changed, keeps_leases=session.keeps_leases)
         self._services = services
         self._subscription = services.subscription
         self._session = session
@@ -126,7 +135,7 @@ class Intake:
         capacity = self._capacity
         throttle = self._services.throttle
         # A link that attaches only to keep its queue alive takes no messages, since its loss would cost them attempts.
-        while session.traits.needs_consumer and throttle.paused:
+        while session.link.needs_consumer and throttle.paused:
             await throttle.changed.wait()
 
         backlog = self._backlog
@@ -149,7 +158,7 @@ class Intake:
                 capacity.claim_size = min(session.size, capacity.limit)
             if session.keeper is not None:
                 session.keeper.watch(batch)
-            if session.traits.has_due_times:
+            if session.source.has_due_times:
                 batch = postponer.take_early(batch)
             self._backlog.put(batch)
             self.failures.clear()

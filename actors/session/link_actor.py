@@ -69,7 +69,6 @@ from actors.session.services import Services
 from actors.session.settlement_retrier import SettlementRetrier
 from actors.session.settler import Settler
 from actors.session.suspect_intake import SuspectIntake
-from actors.session.traits import Traits, attach
 from actors.session.worker import Worker, WorkerContext
 from actors.session.worker_pool import WorkerPool
 from actors.state import Decision, SessionEnd, SessionFacts
@@ -153,14 +152,12 @@ class LinkActor:
     def facts(self) -> SessionFacts:
         """The facts about this session from which the subscription's state is decided. The link must be attached."""
         intake = self._intake
-        return SessionFacts(
-            intake.activity, self._for_probe, self._session.traits.can_detach, intake.end, self.cannot_receive
-        )
+        return SessionFacts(intake.activity, self._for_probe, self._session.can_detach, intake.end, self.cannot_receive)
 
     @property
     def keeps_leases(self) -> bool:
         """Whether the link stays attached during an outage. The link must be attached."""
-        return self._session.traits.keeps_leases
+        return self._session.keeps_leases
 
     @property
     def cannot_receive(self) -> bool:
@@ -209,8 +206,7 @@ class LinkActor:
         recorder = self._services.recorder
         link: Link[Any] | None = None
         try:
-            async with attach(
-                subscription.source,
+            async with subscription.source.attach(
                 subscription.name,
                 self._lost,
                 self._drain.step_timeout,
@@ -252,11 +248,7 @@ class LinkActor:
         services = self._services
         subscription = self._subscription
         source = self._subscription.source
-        traits = Traits(source, link)
-        services.throttle.postpones = traits.can_detach and traits.refunds
-        services.throttle.needs_consumer = traits.needs_consumer
-
-        capacity = Capacity(self._limit, services.timer, traits.held)
+        capacity = Capacity(self._limit, services.timer, source.held)
         status = FinalStatus.REFUSED if source.at_most_once else FinalStatus.UNSETTLED
         # If a drain interrupts a delivery, a job gets any attempt back, and a plain subscription only its last.
         spared_from = 1 if isinstance(subscription, OfJob) else subscription.policy.max_attempts
@@ -272,7 +264,7 @@ class LinkActor:
                 link_actor=self._mailbox,
             )
 
-        decoder = Decoder(subscription, lambda: traits.counts_crashes)
+        decoder = Decoder(subscription, lambda: link.counts_crashes)
         keys = None
         if not isinstance(subscription, BatchSubscription) and subscription.serial_by is not None:
             keys = SerialKeys(subscription.serial_by, decoder)
@@ -281,8 +273,10 @@ class LinkActor:
             capacity.free_keys = backlog.free_keys
 
         self._session = SessionParts(
-            link, traits, self._in_flight, backlog, keeper, self._pool, self._size, self._for_probe, self._isolated
+            link, source, self._in_flight, backlog, keeper, self._pool, self._size, self._for_probe, self._isolated
         )
+        services.throttle.postpones = self._session.can_detach and source.refunds
+        services.throttle.needs_consumer = link.needs_consumer
         intake = Intake if subscription.policy.max_attempts is None else SuspectIntake
         self._intake = intake(services, self._session, self._changed)
         return keys or decoder
@@ -321,7 +315,7 @@ class LinkActor:
             session.keeper,
             services.recorder,
             self._drain,
-            return_refused=session.traits.broker_dead_letters,
+            return_refused=session.link.broker_dead_letters,
         )
         async with trio.open_nursery() as background:
             self._start(background, "dead-letter publisher", dead_letters.run)
@@ -354,7 +348,6 @@ class LinkActor:
         subscription = self._subscription
         session = self._session
         link = session.link
-        traits = session.traits
         in_flight = session.in_flight
         backlog = session.backlog
         serial = subscription.concurrency == 1
@@ -369,7 +362,6 @@ class LinkActor:
             recorder,
             self._drain,
             to_confirmer,
-            traits=traits,
             mode=source.settles,
             serial=serial,
             gather=gather,
@@ -394,8 +386,8 @@ class LinkActor:
             self._drain,
             pre_settlement,
             release=self._intake.release,
-            awaits_settlement=serial and not traits.pipelines,
-            outcomes=Outcomes(subscription, recorder, reader.read, pre_settlement.tentative, refunds=traits.refunds),
+            awaits_settlement=serial and not link.pipelines,
+            outcomes=Outcomes(subscription, recorder, reader.read, pre_settlement.tentative, refunds=source.refunds),
             breaker=services.breaker,
             admission=services.admission,
             postponer=postponer,
@@ -498,7 +490,7 @@ class LinkActor:
             await trio.sleep(LONG_WAIT / 4)
             is_idle = self._intake.end is None and not (self._intake.unfinished or self._isolated or self._for_probe)
             is_held = backlog.held_for >= LONG_WAIT and self._services.admission.waiting_for is not None
-            if is_idle and is_held and self._session.traits.can_detach:
+            if is_idle and is_held and self._session.can_detach:
                 self._services.admission.expects_work = True
                 self._end(SessionEnd.LIMITED)
 

@@ -78,7 +78,7 @@ def _load(services: Services, session: SessionParts, intake: Intake) -> Load | N
     if services.drain.requested.is_set() or (backlog.stopped and idle_workers):
         return None
     now = capacity.now()
-    room = min(capacity.limit, session.traits.prefetch or math.inf)
+    room = min(capacity.limit, session.link.prefetch or math.inf)
     return Load(
         idle_workers=idle_workers,
         running=pool.running,

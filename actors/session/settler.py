@@ -20,7 +20,6 @@ from actors.messages import AwaitingConfirmation, SettlementBatch
 from actors.reporting.recorder import CONSEQUENCES, LOGGED_AT_ONCE, LedgerRecorder, without_numbers
 from actors.session.in_flight import InFlight
 from actors.session.settlement_retrier import SettlementRetrier
-from actors.session.traits import Traits
 from actors.supervision.drain import Drain
 from links.abc import Link, Received, Settlement, SettlementMode, log, log_fields
 from links.errors import AlreadySettled, LeaseLost, NotApplied, RolledBack, SettlementError, SettlementUnknown
@@ -58,15 +57,13 @@ class Settler:
         drain: Drain,
         confirmer: trio.MemorySendChannel[AwaitingConfirmation],
         *,
-        traits: Traits,
         mode: SettlementMode,
         serial: bool,
         gather: Callable[[SettlementBatch], Awaitable[None]] | None = None,
     ) -> None:
         self._alone = mode is SettlementMode.ALONE
         self._link = link
-        self._traits = traits
-        self._slow = traits.settle_alone
+        self._slow = link.settle_alone
         self._in_flight = in_flight
         self._capacity = in_flight.capacity
         self._recorder = recorder
@@ -96,7 +93,7 @@ class Settler:
 
     def _may_overlap(self, count: int) -> bool:
         """Return whether a batch of `count` settlements may be sent in a task of its own, beside other batches."""
-        smallest = self._traits.overlap_from
+        smallest = self._link.overlap_from
         return smallest is not None and count >= smallest and len(self._overlapping) < _MAX_OVERLAPPING
 
     def close(self) -> None:
@@ -158,7 +155,7 @@ class Settler:
             if received not in opened:  # superseded while it waited here
                 in_flight.abandon(received)
             elif settlement.plan.verb is None:
-                self._link.let_go(received)
+                self._link.forget(received)
                 self._done(settlement, ended)
             else:
                 in_flight.sending(settlement)

@@ -40,7 +40,7 @@ class SuspectIntake(Intake):
         """
         policy = self._subscription.policy
         isolation = self._services.isolation
-        if self.end is not None or not self._session.traits.counts_crashes:
+        if self.end is not None or not self._session.link.counts_crashes:
             return
         if not self._session.isolated:
             any_past_limit = max(map(_ATTEMPT, batch)) > (policy.max_attempts or math.inf)

@@ -21,7 +21,6 @@ from actors.supervision.supervisor import Supervisor, unless_broken
 from links.abc import Broker, require_trio
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from links.runtime import Role, connection_of
-from settlement.aliases import keyword_aliases
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration
 
@@ -149,7 +148,6 @@ class Connection:
         return named
 
 
-@keyword_aliases(close_timeout="goodbye")
 @asynccontextmanager
 async def connected(
     broker: Broker,

@@ -119,7 +119,7 @@ def relay_subscriptions(subscriptions: Collection[AnySubscription]) -> list[Subs
     found: dict[Hashable, Subscription[Any]] = {}
     for source in [subscription.source for subscription in subscriptions]:
         store = source.store
-        if not isinstance(store, Source):  # None, or an older transport's own attribute of this name
+        if store is None:
             continue
         if (other := found.get(store.place)) is None:
             name = _unused_name(f"{store.name} (stored)", taken)
@@ -143,7 +143,7 @@ def is_optional_relay(subscription: AnySubscription) -> bool:
 
 
 def _is_optional(store: Source[Any] | None) -> bool:
-    return store is not None and store.is_optional_store is True
+    return store is not None and store.is_optional_store
 
 
 def _unused_name(name: str, taken: set[str]) -> str:

@@ -94,9 +94,6 @@ class Address:
         """Return the names of the queues that this address can refer to."""
         return frozenset()
 
-    # Released names; see docs/compatibility.md.
-    is_place_of = overlaps
-
 
 @attrs.frozen
 class Queue(Address):
@@ -133,8 +130,7 @@ class Queue(Address):
 class Topic(Address):
     """The address of a topic, which delivers every message to every subscriber.
 
-    On RabbitMQ, a topic is an exchange. You can publish to it, but must bind a queue to it to consume. Before
-    RabbitMQ 4.3, if the exchange is refused but a queue has the name, messages go to that queue, with a warning.
+    On RabbitMQ, a topic is an exchange. You can publish to it, but must bind a queue to it to consume.
 
     Raises:
         ValueError: If `name` is empty, contains NUL or is not valid Unicode.

@@ -24,7 +24,6 @@ from links.amqp.wire.sections import APPLICATION_PROPERTIES, PROPERTIES
 from links.amqp.wire.values import string
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, PublishNotAccepted
 from links.publishing import Confirmation
-from settlement.aliases import keyword_aliases
 from settlement.attempts import header_count
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, publishable
 from settlement.due_times import DUE_HEADER, LONGEST_DELAY, encode_due
@@ -224,7 +223,6 @@ class AmqpPublisher(Publisher):
             # The check can wait for a lookup. It comes last, so that it cannot reorder messages.
             await broker.durability_check.check(broker.connection, self.address)
 
-    @keyword_aliases(message="letter")
     def excess(self, message: OutgoingMessage) -> TooLong | None:
         """Check a message against the broker's size limit, without I/O.
 
@@ -256,7 +254,6 @@ class AmqpPublisher(Publisher):
             text = f"{self.name!r} on {self.broker.name}: {error}; the message was not sent"
             raise PublishNotAccepted(text) from error
 
-    @keyword_aliases(message="letter")
     def encoded(self, message: OutgoingMessage) -> bytes:
         """Encode a message as `send` would, without I/O.
 

@@ -22,7 +22,6 @@ from links.memory.source import MemoryQueue
 __all__ = [
     "Delivered",
     "Entry",
-    "Fates",
     "FinalStates",
     "MemoryBroker",
     "MemoryLink",
@@ -30,15 +29,8 @@ __all__ = [
     "MemoryQueue",
     "Published",
     "Returned",
-    "Said",
     "Settled",
     "SettlementFailed",
-    "Unsaid",
     "Withdrawn",
     "replay",
 ]
-
-# Released names; see docs/compatibility.md.
-Fates = FinalStates
-Said = Settled
-Unsaid = SettlementFailed

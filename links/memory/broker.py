@@ -19,7 +19,6 @@ from links.memory.source import MemoryQueue
 from links.memory.store import HoldingLink, StoringBroker
 from links.memory.tested import TestedStores
 from links.set_store import InSets, SetStore
-from settlement.aliases import keyword_aliases
 from settlement.attempts import RETRY_HEADER
 from settlement.delays import Native
 from settlement.delivery import OutgoingMessage
@@ -60,7 +59,6 @@ class MemoryBroker(StoringBroker):
 
     job_options = frozenset({"unique_key", "priority", "fair", "member", "closing", "delay", "due", "lease"})
 
-    @keyword_aliases(rng="dice")
     def __init__(
         self,
         name: str = "memory",
@@ -124,7 +122,6 @@ class MemoryBroker(StoringBroker):
 
     # --- filling and inspecting queues
 
-    @keyword_aliases(messages="letters")
     def fill(self, name: str, messages: Iterable[OutgoingMessage | bytes]) -> None:
         """Add messages to a queue directly. This needs no connection and ignores injected faults.
 

@@ -16,7 +16,7 @@ from links.errors import LeaseLost, LinkError, NotApplied, OperationFailed, Sett
 from links.memory.log import Delivered, Settled, SettlementFailed
 from links.memory.store import MemoryMessage, MemoryStore
 from links.memory.turns import Turns
-from links.runtime import LINK, adapt_lost_callback
+from links.runtime import LINK
 from settlement.delivery import new_delivery
 from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject
@@ -33,7 +33,7 @@ class MemoryLink(Link[bytes]):
 
     def __init__(self, store: MemoryStore, lost: Lost, *, lease: float | None, settles: SettlementMode) -> None:
         self.store = store
-        self.lost = adapt_lost_callback(lost)
+        self.lost = lost
         self.lease = lease
         self.keeps_leases = lease is not None
         self.settles = settles

@@ -31,7 +31,6 @@ from links.memory.log import Entry, Published, Returned, Withdrawn
 from links.memory.membership import DEAD, Membership
 from links.memory.message import HoldingLink, MemoryMessage
 from links.memory.turns import Turns
-from settlement.aliases import AttributeAlias
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message
 from settlement.ledger import FinalStatus
@@ -134,9 +133,6 @@ class StoringBroker(Broker):
     def closing_stores_of(self, name: str) -> list[MemoryStore]:
         """For the runtime: return the queues that have a closing job of the set `name`."""
         return [store for store in self.closing_stores.values() if name in store.unique]
-
-    # Released names; see docs/compatibility.md.
-    dice = AttributeAlias("fault_rng")
 
 
 class MemoryStore:
@@ -547,10 +543,6 @@ class MemoryStore:
         by_key = () if self.turns is None else self.turns.lines
         returned = (message for _, message in self.returned)
         return sorted((*returned, *self.fresh, *by_key), key=lambda message: message.rank)
-
-    # Released names; see docs/compatibility.md.
-    tick = process_due
-    weather = AttributeAlias("faults")
 
 
 def _remove_from_heap(heap: list[Any], index: int) -> None:

@@ -23,7 +23,6 @@ from links.pubsub.asyncio_bridge import open_bridge
 from links.pubsub.connection import PubSubConnection, connect
 from links.pubsub.names import check_project
 from links.pubsub.sender import Sender
-from settlement.aliases import AttributeAlias
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration, seconds
 
@@ -41,9 +40,6 @@ _TARGET: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s/:@\[\]]+)(:[0-9]{1,5})?")
 
 class BaseBroker(Broker):
     """Manages the connection for one project. See `PubSubBroker` for the arguments."""
-
-    # Released names; see docs/compatibility.md.
-    life = AttributeAlias("connection")
 
     def __init__(
         self, project: str, *, endpoint: str | None = None, credentials: Any = None, emulator: str | None = None

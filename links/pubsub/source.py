@@ -37,7 +37,7 @@ from settlement.outcomes import Duration, seconds
 from settlement.plans import Plan
 from settlement.policy import Ending, Policy, positive
 from settlement.prefetch import MAX_PREFETCH
-from settlement.pubsub import Facts, Verb, check, decide
+from settlement.pubsub import Facts, SettlementAction, check, decide
 
 __all__ = ["PubSubSource"]
 
@@ -167,7 +167,7 @@ class PubSubSource(Source[bytes]):
             return None
         return DeadLetterPolicy(policy.max_attempts, resource_name("topic", policy.dead_letter, self._broker.project))
 
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Verb]:
+    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
         """Turn an outcome into a settlement plan, using the subscription's last known retry limit.
 
         Args:

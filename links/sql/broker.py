@@ -40,7 +40,6 @@ from links.sql.sets.store import set_store
 from links.sql.table import OutboxTable, Table
 from links.sql.transaction import SqlConnection, check_isolation, own_transaction
 from links.sql.urls import Url, checked_url_text, dialect_for
-from settlement.aliases import ShadowableAlias
 from settlement.callables import sync_call_problem
 from settlement.outcomes import Duration, as_seconds, seconds
 from settlement.policy import Policy, positive
@@ -629,14 +628,10 @@ class SqlBroker(Broker):
         """For the runtime: the internal state that this broker's queues, publishers and outboxes share."""
         return self._database
 
-    # Released names; see docs/compatibility.md.
     @property
-    def life(self) -> Connections:
-        """For the runtime: the broker's current connections. This is an alias of `connection`."""
+    def connection(self) -> Connections:
+        """For the runtime: the broker's current connections. Available only after it has connected."""
         return self._database.connections
-
-    connection = ShadowableAlias[Connections]("life")
-    """For the runtime: the broker's current connections. Available only after it has connected."""
 
     @contextmanager
     def opened(self) -> Generator[None, None, None]:

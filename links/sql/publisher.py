@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from decimal import Context
-from functools import partial, wraps
-from typing import Any, TypeVar, cast
+from functools import partial
+from typing import Any
 
 from links.abc import Broker, Publisher, SchedulingPublisher
 from links.errors import LinkBroken, LinkRefused, OperationFailed, PublishNotAccepted
@@ -28,7 +28,6 @@ from links.sql.writing import keyed_writes, ticks
 from links.sql.writing.publish import Insert, NewMessage
 from links.sql.writing.set_listing import needs_set_listing
 from links.sql.writing.unique_keys import KeyAction, check_table_for
-from settlement.aliases import keyword_aliases
 from settlement.attempts import REPLAY_HEADER
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message, check_unique_key, publishable
 from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, WORKER_HEADER
@@ -47,21 +46,6 @@ store it, and other versions read it: do not change how it is computed.
 _NUMBER = Context(prec=100, traps=[])
 """The decimal context in which JSON numbers are normalized, so that 1.0 and 1 have the same hash."""
 
-F = TypeVar("F", bound=Callable[..., None])
-
-
-def accepts_broker(constructor: F) -> F:
-    """Let a constructor whose first parameter is `database` take a `SqlBroker` there, or as `broker=`."""
-
-    @wraps(constructor)
-    def wrapper(self: object, *arguments: Any, **keywords: Any) -> None:
-        if "broker" in keywords:
-            arguments = (keywords.pop("broker"), *arguments)
-        database = [getattr(first, "_database", first) for first in arguments[:1]]
-        constructor(self, *database, *arguments[1:], **keywords)
-
-    return cast("F", wrapper)
-
 
 class SqlPublisher(SchedulingPublisher):
     """A publisher for one table, or one group in it. Get one from `SqlBroker.publisher`.
@@ -74,7 +58,6 @@ class SqlPublisher(SchedulingPublisher):
     other methods are for the runtime.
     """
 
-    @accepts_broker
     def __init__(self, database: Database, table: Table[Any], group: str | None) -> None:
         self.broker = database.broker
         self.database = database
@@ -134,7 +117,6 @@ class SqlPublisher(SchedulingPublisher):
         await self.send(OutgoingMessage(body, headers, key, when, priority=priority, member_of=member_of))
         return None
 
-    @keyword_aliases(messages="letters")
     async def publish_many(self, messages: Sequence[OutgoingMessage | bytes]) -> None:
         """Insert several messages in one transaction.
 

@@ -38,7 +38,7 @@ from links.sql.model.ddl import keys_table
 from links.sql.model.session import Session, caused_by
 from links.sql.model.statements import KeyLimit, QueueSpec
 from links.sql.model.timing import TIMING
-from links.sql.publisher import SqlPublisher, accepts_broker
+from links.sql.publisher import SqlPublisher
 from links.sql.schemas.inspection import Inspect
 from links.sql.schemas.prepared import PreparedQueue
 from links.sql.schemas.validate import (
@@ -160,7 +160,6 @@ class SqlQueue(Source[R]):
 
     refunds = True
 
-    @accepts_broker
     def __init__(
         self,
         database: Database,

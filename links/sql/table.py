@@ -16,7 +16,6 @@ from links.sql.ids import new_text_id
 from links.sql.roles import QUEUE_ROLES
 from links.sql.sqlalchemy_tables import DIALECTS, declare
 from links.sql.times import NOW, TimeFormat, parse_format
-from settlement.aliases import AttributeAlias
 from settlement.sets import SetRoles
 
 R = TypeVar("R")
@@ -724,9 +723,6 @@ class OutboxTable:
             times=self.times,
             defaults={**defaults, **(self.defaults or {})},
         )
-
-    # Released names; see docs/compatibility.md.
-    letters = AttributeAlias("queue_table")
 
 
 @attrs.frozen

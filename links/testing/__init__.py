@@ -20,10 +20,9 @@ it. A check that needs a fault which the harness cannot inject returns the reaso
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 
-from links.testing import batches, context, deliveries, faults, lifecycle, link, outages, outcomes, plans, runner
+from links.testing import batches, context, deliveries, faults, lifecycle, link, outages, outcomes, plans
 from links.testing.harness import Capabilities as Capabilities
 from links.testing.harness import Harness as Harness
 from links.testing.harness import RetryLimitSupport as RetryLimitSupport
@@ -37,7 +36,6 @@ from links.testing.runner import check as check
 __all__ = [
     "CHECKS",
     "Capabilities",
-    "Caps",
     "Check",
     "CheckContext",
     "ConformanceError",
@@ -45,7 +43,6 @@ __all__ = [
     "Recorder",
     "RetryLimitSupport",
     "Routing",
-    "Trial",
     "check",
     "run_all",
 ]
@@ -86,10 +83,3 @@ async def run_all(harness: Harness, checks: Sequence[Check] = CHECKS) -> dict[st
     if failed:
         raise ExceptionGroup(f"{len(failed)} of {len(checks)} checks failed", failed)
     return not_run
-
-
-# Released names; see docs/compatibility.md.
-Caps = RetryLimitSupport
-Trial = CheckContext
-life = sys.modules[f"{__name__}.life"] = lifecycle
-trial = sys.modules[f"{__name__}.trial"] = runner

@@ -183,7 +183,7 @@ async def books_balance(context: CheckContext) -> None:
 
     ledger = runtime.ledger("mixed")
     context.holds(ledger.balanced, "a balanced ledger", f"{ledger.deliveries}; {ledger.copies}")
-    seen = {field.alias: getattr(ledger, field.name) for field in attrs.fields(type(ledger))}
+    seen = attrs.asdict(ledger)
     retried = 2 if context.capabilities.delays else 4
     delayed = 2 if context.capabilities.delays else 0
     copies = 0 if context.capabilities.native_delay else delayed

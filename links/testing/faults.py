@@ -103,7 +103,7 @@ class _Calls:
         if verdict is not None:
             raise verdict
         await self.link.flush()
-        if self.link.proves is True:
+        if self.link.proves:
             await self.link.proved()
         self.acked.set()
 

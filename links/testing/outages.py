@@ -73,7 +73,7 @@ async def _keeps_leases(context: CheckContext) -> bool:
     name = await context.queue()
     broker = context.harness.broker()
     async with broker.connect(), context.attached(broker, name) as (_, link):
-        return link.keeps_leases is True
+        return link.keeps_leases
 
 
 @asynccontextmanager

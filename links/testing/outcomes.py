@@ -268,7 +268,7 @@ async def an_uncounted_delay_uses_no_attempt(context: CheckContext) -> None:
     broker = context.harness.broker()
     can = context.capabilities
     wait = RetryAfter(0.2, counted=False)
-    refunds = context.harness.source(broker, name).refunds is True
+    refunds = context.harness.source(broker, name).refunds
     capped = refunds and can.delays and can.counts and can.caps is not RetryLimitSupport.NONE
     last = max(2, can.least_cap)
     policy = Policy()

@@ -19,11 +19,9 @@ import trio
 import trio.testing
 
 from actors import Subscription, open_runtime
-from actors.session.traits import attach
 from links.abc import Broker, Link, Received, Settlement, Source, log
 from links.testing.harness import Capabilities, Harness
 from settlement import Ack, Delivery, Outcome, Policy
-from settlement.aliases import AttributeAlias, keyword_aliases, renamed_field
 from settlement.groups import leaves
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Duration, as_optional_seconds, as_seconds
@@ -247,10 +245,9 @@ class CheckContext:
             The source and its link.
         """
         source = self.harness.source(broker, name, lease=as_optional_seconds(lease))
-        async with attach(source, "conformance", _lost, CLOSE_TIMEOUT, Policy(), limit=limit) as link:
+        async with source.attach("conformance", _lost, CLOSE_TIMEOUT, Policy(), limit=limit) as link:
             yield source, link
 
-    @keyword_aliases(limit="room")
     async def take(self, link: Link[Any], number: int, limit: int | None = None) -> list[Received[Any]]:
         """Receive an exact number of deliveries.
 
@@ -296,10 +293,6 @@ class CheckContext:
         self.equal(len(verdicts), len(settlements), "number of results from settle()")
         return verdicts
 
-    # Released names; see docs/compatibility.md.
-    can = AttributeAlias("capabilities")
-    say = settle
-
 
 class Recorder:
     """A handler that records its deliveries and returns scripted outcomes.
@@ -314,7 +307,6 @@ class Recorder:
         times: The `trio.current_time()` of each delivery.
     """
 
-    @keyword_aliases(context="trial", parent="beside")
     def __init__(
         self,
         context: CheckContext,
@@ -383,7 +375,6 @@ class Recorder:
         self._context.fail(f"deliveries of {missing!r} within {timeout:g} s", f"only {self.bodies!r}")
 
 
-@renamed_field("says", "description")
 @attrs.frozen
 class Check:
     """A conformance check. Run it with `await check(harness)`.
@@ -401,14 +392,9 @@ class Check:
 
     name: str
     rules: tuple[str, ...]
-    says: str = attrs.field(alias="description")
+    description: str
     function: Callable[[CheckContext], Awaitable[None]]
     bounded: bool
-
-    @property
-    def description(self) -> str:
-        """The rule that the transport must follow, in words."""
-        return self.says
 
     def __str__(self) -> str:
         return f"{'+'.join(self.rules)}-{self.name}"

@@ -63,7 +63,7 @@ def test_json():
     assert objects("dead show shop:app 1") == [first]
     assert objects("dead delete shop:app --dry-run")[0]["matched"] == 2
     assert objects("dead replay shop:app --contains lamp")[0]["done"] == 1
-    assert [(each["ready"], each["dead"]) for each in objects("stats shop:app")] == [(1, 1)]
+    assert [(each["ready"], each["dead_letters"]) for each in objects("stats shop:app")] == [(1, 1)]
     sql("DROP TABLE dead_orders")
     assert [each["level"] for each in objects("check shop:app", 1)] == ["error"]
     assert "no such table" in objects("stats shop:app", 3)[0]["error"]
@@ -197,10 +197,10 @@ def test_json_keys_agree_between_the_commands():
         assert {each["subscription"] for each in objects(line)} == {"orders"}
     (row,) = objects("stats shop:app")
     assert {*attrs.fields_dict(Depth)} < {*row}
-    assert row["dead_letters"] == row["dead"] == 2
+    assert row["dead_letters"] == 2
     sql("DROP TABLE dead_orders")
     (finding,) = objects("check shop:app", 1)
-    assert finding["message"] == finding["text"]
+    assert {*finding} == {"subscription", "level", "message"}
 
 
 TABLES = """
@@ -241,7 +241,7 @@ def test_create_makes_what_the_subscriptions_need_and_a_dry_run_prints_it(tmp_pa
     script = call("create shop:app --dry-run").stdout
     assert not database.exists()
     for _ in range(2):
-        assert [each["table"] for each in objects("create shop:app")] == ["jobs", "mail", "bounces", "work", "rejects"]
+        assert [each["name"] for each in objects("create shop:app")] == ["jobs", "mail", "bounces", "work", "rejects"]
     assert "error" not in {each["level"] for each in objects("check shop:app")}
     created = tables()
     assert "dead_dead_jobs" not in created
@@ -339,11 +339,11 @@ def test_the_other_commands_show_warnings_under_any_logging_configuration(setup,
 
 
 @pytest.mark.servers
-def test_the_ledger_in_json_has_the_python_names_and_the_released_ones(tmp_path):
+def test_the_ledger_in_json_has_the_python_names(tmp_path):
     (tmp_path / "shop.py").write_text(FAILING.format(configure=""))
     counts = json.loads(python(tmp_path, "-m", "actors.cli", "run", "shop:app", "--json").stdout)
-    assert {each.alias for each in attrs.fields(Ledger)} | {"subscription", "dead-lettered", "in flight"} == {*counts}
-    assert counts["dead_lettered"] == counts["dead-lettered"] == 1
+    assert {"subscription", *attrs.fields_dict(Ledger)} == {*counts}
+    assert counts["dead_lettered"] == 1
 
 
 @pytest.mark.servers

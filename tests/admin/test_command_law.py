@@ -202,7 +202,6 @@ OPTIONS = {
     "--member-of": once("--member-of", "album", lambda row: row.member_of == "album"),
     "--rate": once("--rate", "10000"),
     "--reason": once("--reason", "blue", lambda row: row.error is not None and "blue" in row.text),
-    "--running": flag("--running"),
     "--schedule": once("--schedule", "nightly", lambda row: row.unique_key == TICK),
     "--since": once("--since", "2h", lambda row: row.has_failed),
     "--state": [
@@ -256,7 +255,7 @@ class Case:
 
     @property
     def even_running(self):
-        return self.has("--even-running") or self.has("--running")
+        return self.has("--even-running")
 
     @property
     def is_invalid(self):

@@ -210,7 +210,10 @@ def test_a_question_gives_the_time_that_an_option_stands_for():
 @pytest.mark.parametrize(
     ("line", "announced"),
     [
-        ("jobs delete shop:app -s orders --running --yes", "ALL 3 jobs of 'orders' (1 scheduled, 2 retrying) in 10 s"),
+        (
+            "jobs delete shop:app -s orders --even-running --yes",
+            "ALL 3 jobs of 'orders' (1 scheduled, 2 retrying) in 10 s",
+        ),
         ("jobs run-now shop:app -s orders --contains red", "2 jobs of 'orders' (1 scheduled, 1 retrying) in 10 s"),
         ("dead delete shop:app --yes", "ALL 2 dead letters of 'orders' in 10 s"),
         ("dead replay shop:app --limit 1", "1 dead letter of 'orders' in 10 s"),
@@ -248,7 +251,3 @@ def test_a_finished_job_is_shown_if_its_table_keeps_it(tmp_path):
     assert "State finished" in shown
     assert "Finished (UTC) 2026-01-31 12:00:00" in shown
     assert "found no job" in call("jobs show shop:app -s mail 2", 1).stderr
-
-
-def test_the_earlier_name_of_even_running_is_not_offered():
-    assert "--running" not in call("jobs delete --help").stdout

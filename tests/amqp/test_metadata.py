@@ -128,20 +128,27 @@ async def test_a_missing_exchange_is_refused(backend: Backend, key: str | None) 
 
 
 @on_brokers(*RABBITS)
-@pytest.mark.parametrize(("address", "refusal"), [(Raw, "address_v1_not_permitted"), (Topic, "no exchange")])
+async def test_a_topic_never_names_a_queue(backend: Backend) -> None:
+    name, broker = await backend.queue(), backend.broker(durable=True)
+    async with connected(broker):
+        with pytest.raises(PublishNotAccepted, match=name):
+            await broker.publisher(Topic(name)).publish(b"m")
+
+
+@on_brokers(*RABBITS)
 async def test_a_bare_queue_name_works_with_a_warning_before_4_3(
-    backend: Backend, caplog: pytest.LogCaptureFixture, address: type[Raw | Topic], refusal: str
+    backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
     name, broker = await backend.queue(), backend.broker(durable=True)
-    publisher = broker.publisher(address(name))
+    publisher = broker.publisher(Raw(name))
     async with connected(broker):
         if backend.shape.startswith("4.3"):
-            with pytest.raises(PublishNotAccepted, match=refusal):
+            with pytest.raises(PublishNotAccepted, match="address_v1_not_permitted"):
                 await publisher.publish(b"m")
         else:
             await publisher.publish(b"m")
             await backend.until_ready(name, 1)
-            assert f"treats {address.__name__}({name!r}) as a queue" in caplog.text
+            assert f"treats Raw({name!r}) as a queue" in caplog.text
 
 
 @on_brokers(*RABBITS)

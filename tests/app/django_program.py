@@ -189,7 +189,7 @@ def does_nothing():
 
 async def finish(app, *messages):
     """Handle the messages, and return the dead ones."""
-    async with app.in_memory() as test:
+    async with app.testing() as test:
         for job, message in messages:
             await app.publish(job, message)
         await test.finished(within=PATIENCE)
@@ -357,7 +357,7 @@ async def middleware_has_the_transaction():
         write("b")
         meeting.b_ended.set()
 
-    async with app.in_memory() as test:
+    async with app.testing() as test:
         await app.publish(FIRST, "a")
         await meeting.a_waits.wait()
         await app.publish(SECOND, "b")

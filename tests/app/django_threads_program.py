@@ -59,7 +59,7 @@ async def work(handler, count, **options):
     """Handle jobs that have one attempt each, wait until their connections are closed, and return the dead ones."""
     app = App(MemoryBroker())
     app.handle(JOB, max_attempts=1, **options)(handler)
-    async with app.in_memory() as test:
+    async with app.testing() as test:
         await app.publish_many(JOB, range(count))
         await test.finished(within=PATIENCE)
         dead = test.dead(JOB)

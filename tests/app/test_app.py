@@ -61,7 +61,7 @@ def test_a_failing_job_has_five_attempts_in_a_test_and_does_not_wait_for_them(lo
 
     @loop.run
     async def _():
-        async with app.in_memory() as test:
+        async with app.testing() as test:
             await app.publish(EMAILS, ADA, delay=86400)
             await app.publish(EMAILS, BOB)
             await test.finished()
@@ -77,7 +77,7 @@ async def test_a_test_of_a_job_that_never_ends_names_it(autojump_clock):
     app = App(unreachable())
     app.handle(EMAILS)(functools.partial(lambda _: None))
     app.handle(DIGESTS)(forever)
-    async with app.in_memory() as test:
+    async with app.testing() as test:
         await app.publish(DIGESTS, Digest(date.min))
         with pytest.raises(TimeoutError, match="jobs of digests had not finished after 30 s"):
             await test.finished()
@@ -87,7 +87,7 @@ async def test_a_test_refuses_the_options_that_the_real_broker_lacks():
     app = App(unreachable())
     app.broker.job_options = frozenset()
     app.handle(EMAILS)(forever)
-    async with app.in_memory():
+    async with app.testing():
         with pytest.raises(ValueError, match="uses delay"):
             await app.publish(EMAILS, ADA, delay=60)
 
@@ -127,7 +127,7 @@ async def test_an_app_starts_although_its_broker_cannot_create_anything_for_now(
 async def test_a_test_can_replace_the_lifespan():
     app, sent = App(unreachable(), lifespan=lambda: pytest.fail("entered")), []
     app.handle(EMAILS)(lambda delivery, outbox: outbox.append(delivery.message))
-    async with app.in_memory(lifespan=lambda: nullcontext(sent)) as test:
+    async with app.testing(lifespan=lambda: nullcontext(sent)) as test:
         await app.publish(EMAILS, ADA)
         await test.finished()
     assert sent == [ADA]
@@ -432,7 +432,7 @@ def test_publish_many_encodes_everything_before_it_publishes_anything(loop):
     async def _():
         with pytest.raises(NotConnected, match=r"app\.open"):
             await app.publish_many(EMAILS, [ADA])
-        async with app.in_memory() as test:
+        async with app.testing() as test:
             for job, messages, key in [(EMAILS, [ADA, 5], None), (Job("a", str), "ab", None), (EMAILS, [ADA], "k")]:
                 with pytest.raises(TypeError, match="nothing was published"):
                     await app.publish_many(job, messages, key=key)
@@ -472,7 +472,7 @@ def test_a_handler_that_uses_the_wrong_loop_is_told_the_remedy(loop, caplog):
 
     @loop.run
     async def _():
-        async with app.in_memory() as test:
+        async with app.testing() as test:
             await app.publish(DIGESTS, Digest(date.min))
             await test.finished()
             assert test.dead(EMAILS) == [BOB]
@@ -534,7 +534,7 @@ def test_a_test_does_not_wait_for_a_batch_to_fill(loop):
 
     @loop.run
     async def _():
-        async with app.in_memory() as test:
+        async with app.testing() as test:
             await app.publish_many(EMAILS, [ADA] * 5)
             await test.finished()
 
@@ -547,7 +547,7 @@ async def test_a_parameter_keeps_any_default_but_none_beside_a_lifespan(default,
     clean_up = Job("clean_up", None)
     seen = []
     app.handle(clean_up)(lambda _delivery, second=default: seen.append(second))
-    async with app.in_memory() as test:
+    async with app.testing() as test:
         await app.publish(clean_up, None)
         await test.finished()
     assert seen == [given]

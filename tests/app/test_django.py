@@ -40,7 +40,7 @@ async def blocks_the_loop(delivery):
 async def on_trio():
     app = App(MemoryBroker())
     app.handle(job, max_attempts=1)(blocks_the_loop)
-    async with app.in_memory() as test:
+    async with app.testing() as test:
         await app.publish_many(job, range(8))
         await test.finished(within=120)
         dead["trio"] = test.dead(job)
@@ -53,7 +53,7 @@ async def main(admin):
     for name, handler in {"def": blocking, "async": asynchronous, "decorated": decorated}.items():
         app = App(MemoryBroker(), loop="asyncio")
         app.handle(job, max_attempts=1, concurrency=1 if handler is decorated else 3)(handler)
-        async with app.in_memory() as test, asyncio.timeout(120):
+        async with app.testing() as test, asyncio.timeout(120):
             await app.publish_many(job, range(8))
             await test.finished(within=120)
             dead[name] = test.dead(job)

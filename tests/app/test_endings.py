@@ -264,7 +264,7 @@ async def test_freeing_variables_harms_neither_a_frozen_error_nor_a_task_that_sh
             raise shared
         handled.set()
 
-    async with trio.open_nursery() as nursery, app.in_memory() as test:
+    async with trio.open_nursery() as nursery, app.testing() as test:
         await nursery.start(share)
         await app.publish_many(JOB, [1, 2])
         await test.finished()
@@ -281,7 +281,7 @@ def test_the_cause_of_a_dead_letter_says_what_to_do_instead(loop):
 
     @loop.run
     async def _():
-        async with app.in_memory() as test:
+        async with app.testing() as test:
             await app.publish_many(JOB, [0, 42])
             await test.finished()
 
@@ -296,7 +296,7 @@ async def test_middleware_can_turn_a_result_into_an_outcome():
 
     app = App(MemoryBroker())
     app.handle(JOB, middleware=[drop_if_false])(lambda _: False)
-    async with app.in_memory() as test:
+    async with app.testing() as test:
         await app.publish(JOB, 1)
         await test.finished()
     assert test.runtime.ledger("work").dropped == 1
@@ -435,7 +435,7 @@ def test_a_decorator_that_passes_a_coroutine_on_keeps_its_context_and_its_loop(l
 
     @loop.run
     async def _():
-        async with app.in_memory() as test:
+        async with app.testing() as test:
             await app.publish_many(JOB, [7, 8])
             await test.finished()
 

@@ -117,7 +117,7 @@ async def test_only_a_worker_needs_the_database_of_the_pauses():
 @pytest.mark.parametrize("separate", [False, True])
 async def test_a_test_never_reaches_the_real_pauses(separate):
     app, pauses = shop(MemoryBroker() if separate else None)
-    async with app.in_memory():
+    async with app.testing():
         with pytest.raises(RuntimeError, match="this test has replaced"):
             await pauses.pause(EMAILS)
     async with app.open(broker=MemoryBroker(), create=True):

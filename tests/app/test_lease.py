@@ -83,7 +83,7 @@ def test_a_source_with_the_default_lease_is_not_changed_for_its_other_users(tmp_
 
 @pytest.mark.slow
 @pytest.mark.sqlite
-@pytest.mark.parametrize("stand_in", ["in_memory", "MemoryBroker", "SqlBroker", "SqlBroker with a source"])
+@pytest.mark.parametrize("stand_in", ["testing", "MemoryBroker", "SqlBroker", "SqlBroker with a source"])
 async def test_an_app_with_a_lease_runs_in_a_test(stand_in, tmp_path):
     app = App(database(tmp_path))
     job = Job("mail", str, source=app.broker.queue(MAIL)) if "source" in stand_in else MAIL
@@ -94,11 +94,11 @@ async def test_an_app_with_a_lease_runs_in_a_test(stand_in, tmp_path):
         handled.append(delivery.message)
 
     broker = MemoryBroker() if stand_in == "MemoryBroker" else database(tmp_path, "test")
-    async with app.in_memory() if stand_in == "in_memory" else app.open(broker=broker, create=True):
+    async with app.testing() if stand_in == "testing" else app.open(broker=broker, create=True):
         await app.publish(job, "Ada")
         await until(lambda: handled)
         lease = app.subscription(job).source.lease
 
     assert handled == ["Ada"]
-    assert lease == (None if stand_in == "in_memory" else 120)
+    assert lease == (None if stand_in == "testing" else 120)
     assert not (tmp_path / "real.db").exists()

@@ -30,7 +30,7 @@ async def as_handled(model, message):
     async def handle(delivery):
         received.append(delivery.message)
 
-    async with app.in_memory() as test:
+    async with app.testing() as test:
         await app.publish(job, message)
         await test.finished()
     return received[0]

@@ -132,12 +132,11 @@ def test_the_portal_that_an_error_advises_works_beside_an_open_app():
     assert app.broker.published == 2
 
 
-@pytest.mark.parametrize("library", [asyncio, trio])
-def test_a_scheduled_function_of_an_asyncio_app_runs_on_its_loop_unless_it_needs_trio(library, caplog):
+def test_a_scheduled_function_of_an_asyncio_app_runs_on_its_loop():
     threads = []
 
     async def clean_up():
-        await library.sleep(0.001)
+        await asyncio.sleep(0.001)
         threads.append(threading.current_thread())
 
     app = App(MemoryBroker(), loop="asyncio")
@@ -148,8 +147,17 @@ def test_a_scheduled_function_of_an_asyncio_app_runs_on_its_loop_unless_it_needs
         async with app.open():
             await until_on_either_loop(lambda: len(threads) >= 2)
 
-    assert (threading.current_thread() in threads) == (library is asyncio)
-    assert caplog.text.count("its function needs trio") == (library is trio)
+    assert set(threads) == {threading.current_thread()}
+
+
+def test_a_scheduled_function_of_an_asyncio_app_fails_if_it_needs_trio():
+    app = App(MemoryBroker(), loop="asyncio")
+    app.add(Schedule("clean-up", 0.02, partial(trio.sleep, 0.001)))
+
+    @run_asyncio
+    async def _():
+        async with app.open() as runtime:
+            await until_on_either_loop(lambda: any("RuntimeError" in each.cause for each in runtime.health().problems))
 
 
 def test_a_drain_can_cancel_a_scheduled_function_that_the_asyncio_loop_has_not_begun(monkeypatch):
@@ -178,7 +186,7 @@ def test_middleware_that_needs_asyncio_is_told_where_to_move_its_code(caplog):
 
     @run_asyncio
     async def _():
-        async with app.in_memory() as test:
+        async with app.testing() as test:
             await app.publish(WORK, 1)
             await test.finished()
 
@@ -193,7 +201,7 @@ def test_forward_is_a_handler_on_either_loop(loop):
 
     @loop.run
     async def _():
-        async with app.in_memory() as test:
+        async with app.testing() as test:
             await app.publish(WORK, 1)
             await test.finished()
 
@@ -215,7 +223,7 @@ def test_the_usual_bridges_can_publish(loop, caplog):
 
     @loop.run
     async def _():
-        async with app.in_memory() as test:
+        async with app.testing() as test:
             await app.publish(WORK, 1)
             await test.finished()
             await BackgroundTask(app.publish, OTHER, 4)()

@@ -105,7 +105,7 @@ def added_subscription(app):
 PASSES = "passes"
 WRITES = "writes a note in the test's database"
 FAILS = "fails"
-# Each use declares a job on an app. Its results are for `in_memory`, and then for `open(broker=…)`.
+# Each use declares a job on an app. Its results are for `testing`, and then for `open(broker=…)`.
 USES = {
     "a handler's transaction": (lambda app: handle(app, partial(write, app.broker)), FAILS, WRITES),
     "a hook's transaction": (
@@ -154,7 +154,7 @@ async def test_in_memory(use, is_open, real):
     declare, result, _ = USES[use]
     app = App(real)
     job = declare(app)
-    async with connected(real) if is_open else nullcontext(), app.in_memory() as test:
+    async with connected(real) if is_open else nullcontext(), app.testing() as test:
         await app.publish(job, 1)
         with expecting(result):
             await test.finished()
@@ -196,7 +196,7 @@ def test_a_job_that_is_inserted_fails_a_test_in_memory_from_any_context(loop, re
 
     @loop.run
     async def _():
-        async with app.in_memory():
+        async with app.testing():
             with closing(sqlite3.connect(tmp_path / "real.db")) as connection, connection, expecting(FAILS):
                 Context().run(insert, connection, WORK, 1)
 
@@ -209,7 +209,7 @@ def test_the_real_broker_works_again_after_the_test(loop, real):
 
     @loop.run
     async def _():
-        async with app.in_memory():
+        async with app.testing():
             with expecting(FAILS):
                 await dead.count()
         assert await dead.count() == 1
@@ -221,7 +221,7 @@ async def test_an_app_that_had_the_broker_open_before_the_test_keeps_it():
     tested = App(broker)
     handle(running, forward(broker.publisher("notes")))
     handle(tested, succeed)
-    async with running.open() as runtime, tested.in_memory():
+    async with running.open() as runtime, tested.testing():
         broker.fill("work", [b"1"])
         await runtime.wait_for("work", acked=1, within=PATIENCE)
     assert len(broker.ready("notes")) == 1
@@ -239,7 +239,7 @@ def test_a_web_servers_lifespan_joins_the_test(loop, consume, real):
 
     @loop.run
     async def _():
-        async with app.in_memory() as test:
+        async with app.testing() as test:
             runtime = await anyio.to_thread.run_sync(run_asyncio, web_server)  # as Starlette's TestClient runs it
             await test.finished()
             assert test.dead(WORK) == [1]

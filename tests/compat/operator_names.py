@@ -1,6 +1,6 @@
 """Print the names that dashboards, probes and scripts use: metrics, routes, the command's arguments and JSON keys.
 
-PYTHONPATH=path/to/release python tests/compat/operator_names.py > tests/compat/names/RELEASE.txt
+PYTHONPATH=. python tests/compat/operator_names.py > tests/compat/operator_names.txt
 """
 
 import json
@@ -190,12 +190,9 @@ def main() -> None:
             ["dead replay", "--id", "1"],
         ):
             names.update(output(*line))
-        if "cancel-ticks" in command.commands:  # since a6c91892
-            names.update(output("cancel-ticks", "yearly"))
-        if "jobs" in command.commands:  # since version 0.4.0
-            names.update(output_about_jobs())
-        if "publish" in command.commands:  # since version 0.5.0
-            names.update(names_of_limits_and_sets())
+        names.update(output("cancel-ticks", "yearly"))
+        names.update(output_about_jobs())
+        names.update(names_of_limits_and_sets())
         names.update(output("run"))  # until it handles the replayed message
     sys.stdout.writelines(f"{name}\n" for name in sorted(names))
 

@@ -6,7 +6,6 @@ import subprocess
 import sys
 from datetime import UTC, datetime
 
-import attrs
 import pytest
 
 from links.sql.model.codec import cause_member, retry_failure
@@ -83,7 +82,3 @@ def test_the_cause_of_a_retry():
 def test_a_malformed_worker_leaves_the_rest_of_the_record(worker):
     record = FailureRecord.from_headers({**RECORD.headers, "x-failure-worker": worker})
     assert summary(record) == ("sku", None, None)
-
-
-def test_a_record_still_equals_one_that_a_program_builds_from_the_released_fields():
-    assert attrs.evolve(RECORD, host=None, pid=None) == RECORD

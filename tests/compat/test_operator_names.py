@@ -1,4 +1,4 @@
-"""The metrics, routes, command-line arguments and JSON keys of each recorded release still exist."""
+"""The metrics, routes, command-line arguments and JSON keys of the previous release still exist."""
 
 import os
 import subprocess
@@ -17,6 +17,6 @@ HERE = Path(__file__).parent
 def test_no_released_name_is_lost() -> None:
     program = [sys.executable, HERE / "operator_names.py"]
     current = subprocess.check_output(program, env={**os.environ, "PYTHONPATH": str(ROOT)}, text=True, timeout=100)
-    released = {line for path in (HERE / "names").glob("*.txt") for line in path.read_text().splitlines()}
+    released = set((HERE / "operator_names.txt").read_text().splitlines())
     assert released
     assert released - set(current.splitlines()) == set()

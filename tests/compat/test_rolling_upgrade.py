@@ -1,30 +1,25 @@
-"""A worker process of a release and a current one share a table, as they do during a rolling upgrade.
-
-Releases before the latest run only under `--long`.
-"""
+"""A worker process of the previous release and a current one share a table, as they do during a rolling upgrade."""
 
 import itertools
 import json
 import os
-import re
 import select
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
-from functools import cache, partial
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from links.sql import InboxTable, Table
-from links.sql.model.codec import load_headers, retry_failure
-from settlement import FailureRecord
+from links.sql.model.codec import retry_failure
 from tests.compat.worker import TIMEOUT
 from tests.support.outbox_fixtures import RECORDS, RecordTables
 from tests.support.programs import ROOT
-from tests.support.releases import unpack
+from tests.support.releases import PREVIOUS_RELEASE, unpack
 from tests.support.sql_databases import (
     SERVERS,
     add_keyed,
@@ -40,34 +35,25 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers
 
-RELEASES = ("3d93e6e", "e3fbd54", "7aeceff", "a6c91892", "0f9a1884", "8757b064")
-UPGRADED_FROM = "0f9a1884"
-"""The latest release whose library differs from the current one. The other releases are tried only under `--long`."""
 SEVERAL_POLLS = 0.2
 
 
-def pairs(databases: list[Any], releases: tuple[str, ...] = RELEASES) -> pytest.MarkDecorator:
-    """Parametrize the fixtures `backend` and `release`."""
-    cases = []
-    for release, each in itertools.product(releases, databases):
-        long = release != UPGRADED_FROM
-        cases.append(pytest.param(*each.values, release, marks=[*each.marks, *[pytest.mark.long] * long]))
-    return pytest.mark.parametrize(("backend", "release"), cases, indirect=["backend"])
+def on(databases: list[Any]) -> pytest.MarkDecorator:
+    """Parametrize the fixture `backend`."""
+    return pytest.mark.parametrize("backend", databases, indirect=True)
 
 
-each_shared_backend = pairs([*variants("lease", "row lock", long=()), *variants("advisory", on=SERVERS, long=())])
-format_2 = pairs(variants("lease", long=SERVERS), RELEASES[1:])
-format_3 = pairs(variants("lease", long=SERVERS), RELEASES[2:])
-format_4 = pairs(variants("lease", long=("mariadb", "mysql")), RELEASES[3:])
+each_shared_backend = on([*variants("lease", "row lock", long=()), *variants("advisory", on=SERVERS, long=())])
+on_sqlite = on(variants("lease", long=SERVERS))
+on_sqlite_and_postgres = on(variants("lease", long=("mariadb", "mysql")))
 each_order = pytest.mark.parametrize("workers", ["release first", "current first"], indirect=True)
 
 
 class WorkerProcess:
     """Calls the methods of `worker.Worker` in a process that imports the library from `root`."""
 
-    def __init__(self, root: Path, *dependencies: Path) -> None:
+    def __init__(self, root: Path) -> None:
         self._root = root
-        self._path = os.pathsep.join(map(str, [root, *dependencies]))
         self._process: subprocess.Popen[bytes] | None = None
 
     def __getattr__(self, method: str) -> Any:
@@ -77,7 +63,7 @@ class WorkerProcess:
         if self._process is None:
             self._process = subprocess.Popen(
                 [sys.executable, Path(__file__).with_name("worker.py")],
-                env={**os.environ, "PYTHONPATH": self._path},
+                env={**os.environ, "PYTHONPATH": str(self._root)},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
             )
@@ -102,18 +88,10 @@ class WorkerProcess:
 
 
 @pytest.fixture(scope="module")
-def process_of() -> Iterator[Callable[[str | None], WorkerProcess]]:
-    """Gives the process of a release, or for None the current one. Tests share them, because they are slow to start."""
-    with ExitStack() as stack:
-
-        @cache
-        def process(release: str | None) -> WorkerProcess:
-            root = ROOT if release is None else unpack(release)
-            # 3d93e6e calls a private method that newer versions of psycopg lack. tests/run installs 3.2 here.
-            dependencies = [Path(sys.prefix) / "psycopg32"] if release == "3d93e6e" else []
-            return stack.enter_context(closing(WorkerProcess(root, *dependencies)))
-
-        yield process
+def processes() -> Iterator[list[WorkerProcess]]:
+    """The process of the release and the current one. Tests share them, because they are slow to start."""
+    with closing(WorkerProcess(unpack(PREVIOUS_RELEASE))) as release, closing(WorkerProcess(ROOT)) as current:
+        yield [release, current]
 
 
 @pytest.fixture
@@ -123,10 +101,9 @@ def backend(request: pytest.FixtureRequest) -> Backend:
 
 @pytest.fixture
 def workers(
-    process_of: Callable[[str | None], WorkerProcess], release: str, backend: Backend, request: pytest.FixtureRequest
+    processes: list[WorkerProcess], backend: Backend, request: pytest.FixtureRequest
 ) -> Iterator[list[WorkerProcess]]:
     """Both workers, which are stopped before the database is removed."""
-    processes = [process_of(release), process_of(None)]
     yield processes[::-1] if getattr(request, "param", None) == "current first" else processes
     try:
         processes[0].stop()
@@ -179,7 +156,7 @@ async def test_claims_delays_and_attempts_carry_across_versions(backend: Backend
 
 
 @each_order
-@pairs(variants("advisory", on=SERVERS, long=()))
+@on(variants("advisory", on=SERVERS, long=()))
 def test_an_advisory_key_excludes_the_other_version(backend: Backend, workers: list[WorkerProcess]) -> None:
     """MySQL hashes a lock name that is long or has four-byte characters."""
     first, second = workers
@@ -199,7 +176,7 @@ def test_an_advisory_key_excludes_the_other_version(backend: Backend, workers: l
 
 
 @each_order
-@pairs(variants("advisory", on=("sqlite",), long=()))
+@on(variants("advisory", on=("sqlite",), long=()))
 def test_sqlite_advisory_locks_refuse_the_second_process(backend: Backend, workers: list[WorkerProcess]) -> None:
     first, second = workers
     backend.tables.add(b"a", group="g")
@@ -214,7 +191,7 @@ def test_sqlite_advisory_locks_refuse_the_second_process(backend: Backend, worke
 
 
 @each_order
-@pairs(variants("lease", "row lock", long=()))
+@on(variants("lease", "row lock", long=()))
 def test_a_fifo_group_excludes_the_other_version(backend: Backend, workers: list[WorkerProcess]) -> None:
     """The second row becomes the head of the group, so the claim on the first row does not itself block it."""
     first, second = workers
@@ -229,7 +206,7 @@ def test_a_fifo_group_excludes_the_other_version(backend: Backend, workers: list
     assert second.next() == ["head", 1]
 
 
-@pairs(variants("lease", on=SERVERS, long=()))
+@on(variants("lease", on=SERVERS, long=()))
 async def test_fifo_lease_claims_take_the_same_lock(backend: Backend, workers: list[WorkerProcess]) -> None:
     """A worker holds this lock only while it claims, so the test holds it instead."""
     lock = backend.choose(
@@ -246,7 +223,7 @@ async def test_fifo_lease_claims_take_the_same_lock(backend: Backend, workers: l
 
 
 @each_order
-@pairs(variants("lease", long=()))
+@on(variants("lease", long=()))
 def test_only_one_version_republishes_at_a_time(backend: Backend, workers: list[WorkerProcess]) -> None:
     first, second = workers
     tables = RecordTables(url_of(backend)).create()
@@ -262,7 +239,7 @@ def test_only_one_version_republishes_at_a_time(backend: Backend, workers: list[
 
 
 @each_order
-@format_2
+@on_sqlite
 @pytest.mark.parametrize("dead_letter", ["dead_tasks", "dead_at"])
 def test_the_other_version_replays_a_dead_letter_of_a_standard_table(
     dead_letter: str, backend: Backend, workers: list[WorkerProcess]
@@ -281,7 +258,7 @@ def test_the_other_version_replays_a_dead_letter_of_a_standard_table(
 
 
 @each_order
-@format_2
+@on_sqlite
 @pytest.mark.parametrize("consumer", [None, "billing"])
 def test_a_receipt_stops_a_duplicate_in_the_other_version(
     consumer: str | None, backend: Backend, workers: list[WorkerProcess]
@@ -295,7 +272,7 @@ def test_a_receipt_stops_a_duplicate_in_the_other_version(
 
 
 @each_order
-@format_2
+@on_sqlite
 @pytest.mark.amqp
 def test_the_other_version_sends_a_stored_delay_only_to_its_broker(
     backend: Backend, workers: list[WorkerProcess]
@@ -318,7 +295,7 @@ def test_the_other_version_sends_a_stored_delay_only_to_its_broker(
 
 
 @each_order
-@pairs(variants("lease", long=("mariadb", "mysql")), RELEASES[2:])
+@on_sqlite_and_postgres
 @pytest.mark.parametrize("source", ["memory", "table"])
 async def test_a_message_published_twice_takes_effect_once_in_a_shared_inbox(
     source: str, backend: Backend, workers: list[WorkerProcess]
@@ -343,7 +320,7 @@ async def test_a_message_published_twice_takes_effect_once_in_a_shared_inbox(
 
 
 @each_order
-@format_3
+@on_sqlite
 def test_unique_keys_and_priorities_carry_across_versions(backend: Backend, workers: list[WorkerProcess]) -> None:
     first, second = workers
     tasks = {"url": url_of(backend), "options": {"unique_key": True, "priority": True}}
@@ -367,7 +344,7 @@ def test_unique_keys_and_priorities_carry_across_versions(backend: Backend, work
 
 
 @each_order
-@format_3
+@on_sqlite
 def test_a_key_of_an_ordered_table_excludes_the_other_version(backend: Backend, workers: list[WorkerProcess]) -> None:
     first, second = workers
     tasks = {"url": url_of(backend), "options": {"ordered": True}}
@@ -383,7 +360,7 @@ def test_a_key_of_an_ordered_table_excludes_the_other_version(backend: Backend, 
 
 
 @each_order
-@format_3
+@on_sqlite
 async def test_both_versions_publish_each_tick_once(backend: Backend, workers: list[WorkerProcess]) -> None:
     def ticks() -> list[bytes]:
         return [bytes(body) for (body,) in backend.run("SELECT body FROM tasks")]
@@ -401,8 +378,8 @@ async def test_both_versions_publish_each_tick_once(backend: Backend, workers: l
     assert len(published) == len(set(published))
 
 
-@format_3
-async def test_an_edited_schedule_cancels_the_tick_of_the_older_version(
+@on_sqlite
+async def test_an_edited_schedule_cancels_the_tick_of_the_release(
     backend: Backend, workers: list[WorkerProcess]
 ) -> None:
     def ticks() -> list[bytes]:
@@ -416,7 +393,7 @@ async def test_an_edited_schedule_cancels_the_tick_of_the_older_version(
 
 
 @each_order
-@pairs(variants("lease", on=("sqlite",), long=()), RELEASES[2:])
+@on(variants("lease", on=("sqlite",), long=()))
 def test_both_versions_forward_a_row_and_its_copies_with_one_id(backend: Backend, workers: list[WorkerProcess]) -> None:
     first, second = workers
     url, headers, ids = url_of(backend), {"kind": "sale"}, []
@@ -428,7 +405,7 @@ def test_both_versions_forward_a_row_and_its_copies_with_one_id(backend: Backend
 
 
 @each_order
-@format_4
+@on_sqlite_and_postgres
 async def test_an_app_of_several_jobs_is_handed_over(backend: Backend, workers: list[WorkerProcess]) -> None:
     first, second = workers
 
@@ -470,69 +447,45 @@ async def test_an_app_of_several_jobs_is_handed_over(backend: Backend, workers: 
         assert not backend.run(f"SELECT id FROM {table}")  # noqa: S608 -- a constant
 
 
-@pairs(variants("lease", long=("mariadb", "mysql")), ("0f9a1884",))
-def test_a_release_that_knows_no_fair_jobs_shares_a_fair_table(backend: Backend, workers: list[WorkerProcess]) -> None:
-    old, new = workers
-    run_script(backend, Table.standard("emails", fair=True).ddl(dialect_of(backend)))
-    old.open_app(url=url_of(backend))
-    old.publish_note(job="emails", text="held", key="a")
-    assert old.next() == ["emails", "held", 1]
+@each_order
+@on_sqlite_and_postgres
+def test_a_limit_per_key_counts_the_leases_of_the_other_version(backend: Backend, workers: list[WorkerProcess]) -> None:
+    first, second = workers
+    first.open_app(url=url_of(backend), one_email_per_key=True)
+    first.publish_note(job="emails", text="held", key="a")
+    assert first.next() == ["emails", "held", 1]
 
-    # The old worker's lease takes the only slot of its key.
-    new.open_app(url=url_of(backend), one_email_per_key=True)
-    new.resume()
-    old.publish_note(job="emails", text="waits", key="a")
-    old.publish_note(job="emails", text="other", key="b")
-    assert new.next() == ["emails", "other", 1]
-    assert new.next(within=SEVERAL_POLLS) is None
+    # The first worker is busy, and its lease takes the only slot of its key.
+    second.open_app(url=url_of(backend), one_email_per_key=True)
+    second.resume()
+    second.publish_note(job="emails", text="waits", key="a")
+    second.publish_note(job="emails", text="other", key="b")
+    assert second.next() == ["emails", "other", 1]
+    assert second.next(within=SEVERAL_POLLS) is None
 
-    new.stop()
-    old.resume()
-    assert old.next() == ["emails", "waits", 1]
-
-
-@pairs(variants("lease", long=("mariadb", "mysql")), ("0f9a1884",))
-async def test_a_release_that_knows_no_job_sets_handles_members(backend: Backend, workers: list[WorkerProcess]) -> None:
-    old, new = workers
-
-    def sets_in(table: str) -> list[str | None]:
-        return [name for (name,) in backend.run(f"SELECT member_of FROM {table}")]  # noqa: S608 -- constants
-
-    # The column is added while the release runs, after it has made a dead letter with the earlier columns.
-    old.open_app(url=url_of(backend), reject="bounced")
-    old.publish_note(job="emails", text="bounced")
-    assert old.next() == ["emails", "bounced", 1]
-    await until(lambda: backend.run("SELECT id FROM dead_emails"), TIMEOUT)
-    backend.run("DELETE FROM dead_emails")
-    script = Table.standard("emails", member=True).ddl(dialect_of(backend))
-    declaration = re.search(r"member_of\W? (.*),", script)[1]
-    for table in ("dead_emails", "emails"):
-        backend.run(f"ALTER TABLE {table} ADD member_of {declaration}")
-    run_script(backend, script)
-
-    # Its retries, dead letters and replays keep the set's name.
-    old.resume(retries=1, delay=3600.0)
-    new.open_and_close_set(url=url_of(backend), texts=["bounced", "retried"])
-    assert sorted([old.next(), old.next()]) == [["emails", "bounced", 1], ["emails", "retried", 1]]
-    await until(lambda: sets_in("dead_emails"), TIMEOUT)
-    assert old.replay_emails(url=url_of(backend)) == [["bounced", "out of stock"]]
-    assert old.next() == ["emails", "bounced", 1]
-    await until(lambda: not backend.run("SELECT id FROM emails WHERE attempt = 1 OR locked_until IS NOT NULL"), TIMEOUT)
-    assert sets_in("dead_emails") == ["campaign"]
-    assert sets_in("emails") == ["campaign"]
-    assert new.next(within=SEVERAL_POLLS) is None
-
-    # It wakes no closing job, so the current version must notice that the set has ended.
-    backend.run("UPDATE emails SET due = ?", backend.choose(sqlite=0, postgres="2000-01-01", mysql="2000-01-01"))
-    assert old.next() == ["emails", "retried", 2]
-    assert new.next() == ["campaign", 1]
+    first.stop()
+    assert second.next() == ["emails", "waits", 1]
 
 
-@pairs(variants("lease", long=("mariadb", "mysql")), ("a6c91892",))
+@each_order
+@on_sqlite_and_postgres
+def test_a_set_closes_once_the_other_version_has_handled_its_members(
+    backend: Backend, workers: list[WorkerProcess]
+) -> None:
+    first, second = workers
+    second.open_app(url=url_of(backend), reject="bounced", member=True)
+    first.open_and_close_set(url=url_of(backend), texts=["bounced", "held"])
+    assert [second.next(), second.next()] == [["emails", "bounced", 1], ["emails", "held", 1]]
+    assert first.next(within=SEVERAL_POLLS) is None
+    second.resume()
+    assert first.next() == ["campaign", 1]
+
+
+@each_order
+@on_sqlite_and_postgres
 def test_rows_with_the_cause_of_a_retry_are_shared(backend: Backend, workers: list[WorkerProcess]) -> None:
-    old, new = workers
-    for name in ("emails", "copies"):
-        run_script(backend, Table.standard(name).ddl(dialect_of(backend)))
+    first, second = workers
+    run_script(backend, Table.standard("emails").ddl(dialect_of(backend)))
     backend.run("INSERT INTO emails (body, headers) VALUES (?, ?)", b'{"text": "hi"}', '{"tenant": "7"}')
 
     def fail_once(worker: WorkerProcess, reason: str) -> list[Any]:
@@ -542,34 +495,14 @@ def test_rows_with_the_cause_of_a_retry_are_shared(backend: Backend, workers: li
         worker.stop()
         return call
 
-    def replay(worker: WorkerProcess) -> list[Any]:
-        return worker.replay_emails(url=url_of(backend))
-
-    def stored(table: str) -> list[str]:
+    def stored_headers() -> str:
         column = "headers::text" if backend.postgres else "headers"
-        return [text for (text,) in backend.run(f"SELECT {column} FROM {table} ORDER BY id")]  # noqa: S608 -- constants
+        return backend.run(f"SELECT {column} FROM emails")[0][0]  # noqa: S608 -- constants
 
-    def cause() -> tuple[str, int]:
-        failure = retry_failure(*stored("emails"))
-        return failure.reason, failure.attempts
-
-    # The release takes the cause for a header. It leaves it alone, so that its attempt shows its age.
-    assert fail_once(new, "first") == [1, ["tenant"]]
-    assert fail_once(old, "second") == [2, ["tenant", "x-retry-cause"]]
-    assert cause() == ("first", 1)
-    assert "first" in stored("copies")[-1]
-    assert retry_failure(stored("copies")[-1]) is None
-    assert fail_once(new, "third") == [3, ["tenant"]]
-    assert "x-retry-cause" not in stored("dead_emails")[0]
-
-    assert replay(old) == [["hi", "third"]]
-    # The release's replay leaves the header that it does not know.
-    assert fail_once(old, "fourth") == [1, ["tenant", "x-failure-worker"]]
-    assert fail_once(new, "fifth") == [2, ["tenant", "x-failure-worker"]]
-    assert cause() == ("fifth", 2)
-
-    # The release's dead letter keeps the cause, and the current version's replay removes it.
-    fail_once(old, "sixth")
-    assert FailureRecord.from_headers(load_headers(*stored("dead_emails"))).host is None
-    assert replay(new) == [["hi", "sixth"]]
-    assert json.loads(*stored("emails")) == {"tenant": "7"}
+    assert fail_once(first, "first") == [1, ["tenant"]]
+    assert fail_once(second, "second") == [2, ["tenant"]]
+    cause = retry_failure(stored_headers())
+    assert (cause.reason, cause.attempts) == ("second", 2)
+    assert fail_once(first, "third") == [3, ["tenant"]]
+    assert second.replay_emails(url=url_of(backend)) == [["hi", "third"]]
+    assert json.loads(stored_headers()) == {"tenant": "7"}

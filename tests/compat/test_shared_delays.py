@@ -1,23 +1,22 @@
-"""Workers of version 0.4.0 and of today share a job on a broker, and finish each other's retries and delayed jobs."""
+"""Workers of the previous release and of today share a job on a broker, and finish what the other has delayed."""
 
 import os
 import subprocess
 import sys
 import uuid
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from functools import partial
 
 import pytest
 import trio
 
-from actors import App, Job, open_runtime
-from actors.supervision.stored_delay_relay import relay_subscriptions
+from actors import App, Job
 from settlement import RetryAfter
 from tests.promises import limits
 from tests.promises.application import Journal
 from tests.promises.conftest import server  # noqa: F401 -- a fixture
 from tests.promises.test_scenarios import TRANSPORTS
-from tests.support.releases import unpack
+from tests.support.releases import PREVIOUS_RELEASE, unpack
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow, pytest.mark.every_case]
@@ -56,9 +55,9 @@ trio.run(main)
 
 @asynccontextmanager
 async def release_worker(url, job, journal):
-    """Run a worker of version 0.4.0, which drains at the end of the block."""
+    """Run a worker of the previous release, which drains at the end of the block."""
     command = [sys.executable, "-c", RELEASE_WORKER, url, job.name, journal.path]
-    environment = {**os.environ, "PYTHONPATH": str(unpack("0634e5d9"))}
+    environment = {**os.environ, "PYTHONPATH": str(unpack(PREVIOUS_RELEASE))}
     run = partial(trio.run_process, command, cwd=journal.path.parent, env=environment, stdin=subprocess.PIPE)
     async with trio.open_nursery() as nursery:
         process = await nursery.start(run)
@@ -109,10 +108,7 @@ async def test_each_version_finishes_what_the_other_has_delayed(transport, serve
 
         await server.expire_leases([job])
         async with release_worker(server.url, job, journal):
-            async with AsyncExitStack() as stack:
-                if transport == "pubsub":  # only today's workers return what waits in the wait topic
-                    await stack.enter_async_context(open_runtime(*relay_subscriptions([app.subscription(job)])))
-                await until_all("finished", for_release)
+            await until_all("finished", for_release)
             async with app.open(consume=False):
                 await until_all("failed", await publish("for-today", with_delayed=False))
             async with app.open():

@@ -1,4 +1,4 @@
-"""A worker process of an earlier version and a current worker share a job on Pub/Sub."""
+"""A worker process of the previous release and a current worker share a job on Pub/Sub."""
 
 import os
 import sys
@@ -7,12 +7,10 @@ from functools import partial
 import pytest
 import trio
 
-from actors import open_runtime
-from actors.supervision.stored_delay_relay import relay_subscriptions
 from links.pubsub import EmbeddedPubSub
 from settlement import Retry, RetryAfter
 from tests.support.pubsub_jobs import Shop
-from tests.support.releases import unpack
+from tests.support.releases import PREVIOUS_RELEASE, unpack
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
@@ -41,7 +39,7 @@ trio.run(main)
 
 
 @pytest.mark.parametrize("release_first", [True, False])
-async def test_both_finish_jobs_and_the_next_start_raises_the_limit_again(tmp_path, release_first):
+async def test_both_finish_jobs(tmp_path, release_first):
     embedded = EmbeddedPubSub()
     output = tmp_path / "calls"
     go = tmp_path / "go"
@@ -51,12 +49,11 @@ async def test_both_finish_jobs_and_the_next_start_raises_the_limit_again(tmp_pa
         return Retry() if delivery.message % 4 == 0 else None
 
     async def start_release():
-        environment = {**os.environ, "PYTHONPATH": str(unpack("a6c91892"))}
+        environment = {**os.environ, "PYTHONPATH": str(unpack(PREVIOUS_RELEASE))}
         command = [sys.executable, "-c", WORKER, address]
         with output.open("w") as file:
             await nursery.start(partial(trio.run_process, command, cwd=tmp_path, env=environment, stdout=file))
         await until(output.read_text)
-        assert shop.policy == (5, "orders.dead")
 
     async with embedded.serve() as address, trio.open_nursery() as nursery:
         shop = Shop(embedded, address)
@@ -77,12 +74,11 @@ async def test_both_finish_jobs_and_the_next_start_raises_the_limit_again(tmp_pa
             else:
                 assert called.count(number) >= 5
         assert shop.size("orders.dead") == 10
-        await shop.finish()
         assert shop.policy == (25, "orders.dead")
         nursery.cancel_scope.cancel()
 
 
-async def test_version_0_4_0_handles_what_a_current_relay_returns(tmp_path):
+async def test_the_release_returns_and_handles_what_waits_in_the_wait_topic(tmp_path):
     embedded = EmbeddedPubSub()
     output = tmp_path / "calls"
     (tmp_path / "go").touch()
@@ -98,11 +94,10 @@ async def test_version_0_4_0_handles_what_a_current_relay_returns(tmp_path):
             await until(lambda: len(shop.calls) >= 3)
         assert shop.size("orders.wait") == 3
 
-        environment = {**os.environ, "PYTHONPATH": str(unpack("0634e5d9"))}
+        environment = {**os.environ, "PYTHONPATH": str(unpack(PREVIOUS_RELEASE))}
         command = [sys.executable, "-c", WORKER, address]
         with output.open("w") as file:
             await nursery.start(partial(trio.run_process, command, cwd=tmp_path, env=environment, stdout=file))  # noqa: ASYNC111 -- the child has its own copy
-        async with open_runtime(*relay_subscriptions([shop.app.subscription(shop.job)])):
-            await until(lambda: not shop.size("orders.wait") and not shop.size("orders"))
+        await until(lambda: not shop.size("orders.wait") and not shop.size("orders"))
         assert set(output.read_text().split()) == {"1", "2", "3"}
         nursery.cancel_scope.cancel()

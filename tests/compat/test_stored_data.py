@@ -16,7 +16,7 @@ from actors.admin import DeadLetters, Filter
 from actors.monitoring.metrics import Metrics
 from links.memory import MemoryBroker
 from links.sql import Outbox, OutboxPublisher, SqlBroker, Table, forward
-from settlement import Delivery, FailFast, Letter, Policy, Stored
+from settlement import Delivery, FailFast, OutgoingMessage, Policy, Stored
 from tests.compat.stored_data import (
     ALBUM,
     BINARY,
@@ -107,7 +107,7 @@ async def test_outbox_records(sent_by: str, broker: SqlBroker, database: sqlite3
     async def handler(delivery: Delivery[bytes]) -> None:
         seen.append(delivery)
 
-    sent = [Letter(BINARY, {**HEADERS, OUTBOX_ID: b"2"}, "k"), Letter(b"plain", {OUTBOX_ID: b"3"})]
+    sent = [OutgoingMessage(BINARY, {**HEADERS, OUTBOX_ID: b"2"}, "k"), OutgoingMessage(b"plain", {OUTBOX_ID: b"3"})]
     memory, outbox = MemoryBroker(), Outbox(OUTBOX, broker)
     outbox.register("orders", memory.publisher("orders"))
     async with connected(broker), open_runtime(Subscription(memory.queue("orders"), outbox.tracked(handler))):
@@ -125,7 +125,7 @@ async def test_outbox_records(sent_by: str, broker: SqlBroker, database: sqlite3
 
 
 async def test_an_outbox_publisher_takes_its_released_arguments() -> None:
-    async def record(name: str, message: Letter) -> int:
+    async def record(name: str, message: OutgoingMessage) -> int:
         return 7
 
     memory = MemoryBroker()
@@ -243,7 +243,7 @@ async def test_only_the_consumer_with_an_inbox_record_skips_a_message(
         handled.append(delivery.body)
 
     memory = MemoryBroker()
-    memory.fill("payments", [*INBOX_IDS, Letter(b"new", {"event-id": b"8"})])
+    memory.fill("payments", [*INBOX_IDS, OutgoingMessage(b"new", {"event-id": b"8"})])
     relay = forward(memory.publisher("payments"), id_header="event-id")
     async with open_runtime(
         Subscription(memory.queue("payments"), billed(broker, handler, consumer)),

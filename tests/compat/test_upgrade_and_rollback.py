@@ -1,4 +1,4 @@
-"""A busy service is upgraded from version 0.4.0 and rolled back, one worker at a time, with a kill each way."""
+"""A busy service is upgraded from the previous release and rolled back, one worker at a time, with a kill each way."""
 # ruff: noqa: S608 -- the values in the statements are the test's own names and numbers
 
 import os
@@ -14,14 +14,13 @@ import attrs
 import pytest
 
 from tests.support.programs import ROOT
-from tests.support.releases import unpack
+from tests.support.releases import PREVIOUS_RELEASE, unpack
 from tests.support.sql_databases import url_of, variants
 from tests.support.sql_variants import Backend
 from tests.support.waiting import PATIENCE, block_until
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow]
 
-RELEASE = "0f9a1884"
 SERVICE = Path(__file__).with_name("upgraded_service.py")
 JOBS = ("entries", "orders", "shipments")
 
@@ -103,7 +102,7 @@ def deployment(request: pytest.FixtureRequest) -> Iterator[Deployment]:
 
 def test_an_upgrade_and_a_rollback_lose_and_double_no_effect(deployment: Deployment) -> None:
     """The first of the two workers also publishes. In each direction, it is drained and the second is killed."""
-    release = unpack(RELEASE)
+    release = unpack(PREVIOUS_RELEASE)
     first = deployment.start("old 1", release, "create", "publish")
     second = deployment.start("old 2", release)
     deployment.wait_for_work_by("old 1", "old 2")

@@ -1,7 +1,6 @@
-"""A SQL worker that runs on any release since 3d93e6e, selected by PYTHONPATH.
+"""A SQL worker that runs on the previous release or the current code, selected by PYTHONPATH.
 
 It reads one call of a `Worker` method per line of JSON, and prints the result as a line of JSON.
-The methods for format 2 need at least e3fbd54, those for format 3 need 7aeceff, and those for format 4 need a6c91892.
 """
 
 import json
@@ -19,6 +18,7 @@ import trio
 import actors
 import links.sql
 from actors import Subscription, connected, open_runtime
+from actors.admin import DeadLetters
 from links.abc import Publisher
 from links.errors import LinkRefused
 from links.memory import MemoryBroker
@@ -63,7 +63,7 @@ class Worker:
         queue = SqlBroker(url, poll_interval=0.03).queue(Table("jobs", **table), claim=claim, group=group)
         subscription = Subscription(queue, self._handle, concurrency=concurrency)
         try:
-            await self._stack.enter_async_context(open_runtime(subscription, goodbye=30.0))
+            await self._stack.enter_async_context(open_runtime(subscription, close_timeout=30.0))
         except LinkRefused as error:
             return str(error)
         return None
@@ -94,7 +94,7 @@ class Worker:
 
         nursery.start_soon(run)
 
-    # --- format 2
+    # --- dead letters, receipts and stored delays
 
     def _standard(self, url, dead_letter, reason=None):
         async def handle(delivery):
@@ -118,8 +118,6 @@ class Worker:
 
     async def replay(self, url, dead_letter):
         """Replay the standard table's dead letters, and return the body, key and failure record of each."""
-        from actors.admin import DeadLetters  # noqa: PLC0415 -- 3d93e6e lacks it
-
         dead = DeadLetters(self._standard(url, dead_letter)[1])
         found = [(each.body.decode(), each.key, each.failure) for each in await dead.list()]
         await dead.replay()
@@ -156,7 +154,7 @@ class Worker:
         for body in publish:
             await broker.publisher("orders").publish(body.encode())
 
-    # --- format 3
+    # --- unique keys, order, schedules and inboxes
 
     async def _create(self, url, name="tasks", **options):
         """Create a standard table if it is missing, and return its publisher on a new broker."""
@@ -222,9 +220,9 @@ class Worker:
             await runtime.wait_for(name, delayed=1, within=TIMEOUT)
         return {name: value.decode() for name, value in memory.ready("out")[0].headers.items()}
 
-    # --- format 4
+    # --- apps
 
-    async def open_app(self, url, *, reject=None, one_email_per_key=False):
+    async def open_app(self, url, *, reject=None, one_email_per_key=False, member=False):
         """Create the missing tables of an app with four jobs, and run it. Report `[job, text, attempt]` for each note.
 
         Only notes whose text is "held" wait for `resume`. One whose text is `reject` becomes a dead letter.
@@ -246,7 +244,7 @@ class Worker:
 
         self._app = actors.App(SqlBroker(url, poll_interval=0.03), close_timeout=30.0)
         self._jobs = {
-            "emails": actors.Job("emails", Note),
+            "emails": actors.Job("emails", Note, member=member),
             "exports": actors.Job("exports", Note, unique_key=True, priority=True),
             "entries": actors.Job("entries", Note, ordered=True),
         }
@@ -265,14 +263,12 @@ class Worker:
         return await self._app.publish(self._jobs[job], Note(text), **options)
 
     async def open_failing_app(self, url, *, reason):
-        """Run a job that fails three times, an hour apart. It reports `[attempt, headers]` and copies its message."""
+        """Run a job that fails three times, an hour apart. It reports `[attempt, headers]`."""
 
         async def handle(delivery):
-            await self._app.publish(copies, delivery.message, headers=delivery.headers)
             self._report.send_nowait([delivery.attempt, sorted(delivery.headers)])
             raise ValueError(reason)
 
-        copies = actors.Job("copies", Note)
         self._jobs = {"emails": actors.Job("emails", Note)}
         self._app = actors.App(SqlBroker(url, poll_interval=0.03), close_timeout=30.0)
         self._app.handle(self._jobs["emails"], max_attempts=3, on_error=RetryAfter(3600))(handle)
@@ -299,12 +295,10 @@ class Worker:
 
     async def replay_emails(self, url):
         """Replay the dead letters of the job `emails`, and return the text and the cause of each."""
-        from actors.admin import DeadLetters  # noqa: PLC0415 -- 3d93e6e lacks it
 
         async def unused(_delivery):
             raise AssertionError("this app does not consume")
 
-        # This needs a broker of its own. On SQLite, a6c91892 can skip dead letters while its broker is also writing.
         app = actors.App(SqlBroker(url))
         emails = actors.Job("emails", Note)
         app.handle(emails)(unused)

@@ -2,8 +2,8 @@
 
 import re
 
-from tests.compat.public_api import MODULES
 from tests.support.programs import ROOT
+from tests.support.public_api import MODULES
 
 
 def test_every_public_module_is_documented_once():

@@ -1,5 +1,6 @@
 """The pages about the runtime's structure agree with the code."""
 
+import ast
 import inspect
 import re
 import tomllib
@@ -8,14 +9,23 @@ import pytest
 
 import links.abc
 from actors.state import TRANSITIONS
-from tests.compat.public_api import describe
 from tests.support.programs import ROOT
-
-ALIASES = {"undo", "check_home", "lives", "presence"}
 
 
 def read(name):
     return (ROOT / "docs" / name).read_text()
+
+
+def members_of(name):
+    """Return the public members of a class of `links.abc`, including the attributes that only its instances have."""
+    kind = getattr(links.abc, name)
+    (definition,) = ast.parse(inspect.getsource(kind)).body
+    names = {*vars(kind), *inspect.get_annotations(kind)}
+    for node in ast.walk(definition):
+        match node:
+            case ast.Attribute(ast.Name("self"), attribute, ast.Store()):
+                names.add(attribute)
+    return {each for each in names if not each.startswith("_")}
 
 
 def test_the_diagram_has_every_transition_but_the_sudden_stops():
@@ -33,14 +43,13 @@ def test_the_diagram_has_every_transition_but_the_sudden_stops():
     "name", ["Broker", "Publisher", "Source", "Link", "Received", "Settlement", "QueueAdmin", "Browser", "Depth"]
 )
 def test_the_reference_describes_every_member(name):
-    prefix = f"links.abc.{name}."
-    members = {path.removeprefix(prefix) for path in describe(links.abc) if path.startswith(prefix)}
+    members = members_of(name)
     kind = getattr(links.abc, name)
     described = {each for each, value in vars(kind).items() if inspect.isfunction(value) and value.__doc__}
     described |= {each for each, value in vars(kind).items() if isinstance(value, property) and value.__doc__}
     described |= set(re.findall(r"(?m)^ +(\w+): ", kind.__doc__))
     assert members
-    assert members - ALIASES - described == set()
+    assert members - described == set()
 
 
 def test_the_picture_has_the_layers_of_the_import_contract():
@@ -54,6 +63,6 @@ def test_the_picture_has_the_layers_of_the_import_contract():
 
 
 def test_the_transport_guide_names_only_members_that_exist():
-    named = set(re.findall(r"`((?:Broker|Source|Link|Received)\.\w+)`", read("writing-a-transport.md")))
+    named = set(re.findall(r"`(Broker|Source|Link|Received)\.(\w+)`", read("writing-a-transport.md")))
     assert named
-    assert {f"links.abc.{each}" for each in named} <= set(describe(links.abc))
+    assert [(kind, member) for kind, member in named if member not in members_of(kind)] == []

@@ -20,10 +20,10 @@ from pydantic.alias_generators import to_camel
 
 from actors import App, Job
 from links.memory import MemoryBroker
-from tests.compat.public_api import PACKAGES
 from tests.docs.processes import running, succeed
 from tests.support.manual_pages import Page
 from tests.support.programs import ROOT, python
+from tests.support.public_api import PACKAGES
 from tests.support.waiting import block_until
 
 PAGE = Page("jobs-and-apps")
@@ -112,7 +112,7 @@ async def as_handled(message):
     async def handle(delivery):
         received.append(delivery.message)
 
-    async with app.in_memory() as test:
+    async with app.testing() as test:
         await app.publish(job, message)
         await test.finished()
     return received[0]

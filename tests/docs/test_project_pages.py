@@ -5,9 +5,9 @@ import re
 
 import pytest
 
-from tests.compat.public_api import MODULES, PACKAGES
 from tests.support.manual_pages import Page
 from tests.support.programs import ROOT
+from tests.support.public_api import MODULES, PACKAGES
 
 PUBLIC = Page("compatibility").text.partition("## Public modules\n\n")[2].split("\n\n")
 """The paragraphs of that section."""

@@ -172,7 +172,7 @@ async def test_the_first_load_shows_an_incident_and_a_later_one_that_it_is_over(
             ("dead_letters", "rejects"),
             ("paused", "paused"),
         ]
-        histories = {each["name"]: each["history"] for each in page["subscriptions"]}
+        histories = {each["subscription"]: each["history"] for each in page["subscriptions"]}
         assert histories["fine"] == {"seconds": 25, "succeeded": [3, 0, 0], "failed": [0, 0, 0]}
         assert histories["ignored"] == {"seconds": 25, "succeeded": [0, 0, 0], "failed": [3, 0, 0]}
 
@@ -205,7 +205,7 @@ async def test_the_longest_calls_are_listed_oldest_first(autojump_clock):
         for _ in range(7):
             await app.publish(singles, "private")
             await trio.sleep(1)
-        calls = {each["name"]: each["longest_calls"] for each in (await load(status))["subscriptions"]}
+        calls = {each["subscription"]: each["longest_calls"] for each in (await load(status))["subscriptions"]}
     assert calls["singles"] == [{"ids": [ids[singles][n]], "deliveries": 1, "age": 7 - n} for n in range(5)]
     assert calls["batches"] == [{"ids": ids[batches][:5], "deliveries": 7, "age": 7}]
 

@@ -53,7 +53,7 @@ async def test_the_trace_and_baggage_survive_retries_and_dead_lettering(tracing,
 async def test_an_app_traces_a_job_from_its_publish_to_its_handler(tracing, spans):
     app, job = App(MemoryBroker(), instruments=[tracing]), Job("q", int)
     app.handle(job)(lambda _: None)
-    async with app.in_memory() as test:
+    async with app.testing() as test:
         await app.publish(job, 1)
         await test.finished()
     (send,), (process,) = spans.of("PRODUCER"), spans.of("CONSUMER")

@@ -45,12 +45,11 @@ def test_invalid_timedelta_is_rejected(options: dict[str, Any], pattern: str) ->
         BROKER.subscription("orders", **options)
 
 
-@pytest.mark.parametrize("name", ["stream_lifetime", "stream_life"])
 @pytest.mark.parametrize(("value", "expected"), [(timedelta(minutes=1), 60.0), (math.inf, math.inf), (None, None)])
-def test_stream_lifetime_and_its_alias_store_seconds(name: str, value: Duration | None, expected: float | None) -> None:
+def test_stream_lifetime_stores_seconds(value: Duration | None, expected: float | None) -> None:
     faults = Faults()
-    setattr(faults, name, value)
-    assert faults.stream_lifetime == getattr(faults, name) == expected
+    faults.stream_lifetime = value
+    assert faults.stream_lifetime == expected
 
 
 @pytest.mark.servers

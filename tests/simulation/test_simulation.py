@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 import trio
 
-from actors.session.traits import Traits
 from links.abc import Depth
 from links.errors import LinkRefused
 from links.memory.store import MemoryStore
@@ -151,14 +150,9 @@ async def do_nothing(*_arguments: object) -> None:
     await trio.sleep_forever()
 
 
-def end_with_the_outage(traits: Traits, *arguments: Any, initialize: Any = Traits.__init__) -> None:
-    initialize(traits, *arguments)
-    traits.keeps_leases = False
-
-
 PLANTED_IN_CUT_OFF = {
-    "a_short_outage_costs_nothing": (30, "actors.session.traits.Traits.__init__", end_with_the_outage),
-    "a_long_outage_costs_only_what_others_take": (100, "actors.session.traits.Traits.__init__", end_with_the_outage),
+    "a_short_outage_costs_nothing": (30, "actors.session.intake.SessionParts.keeps_leases", False),
+    "a_long_outage_costs_only_what_others_take": (100, "actors.session.intake.SessionParts.keeps_leases", False),
     "a_worker_that_is_cut_off_stops_first": (100, "actors.session.lease_keeper.LeaseKeeper.run", do_nothing),
 }
 

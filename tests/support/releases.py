@@ -11,6 +11,9 @@ from tests.servers import packages
 from tests.support.availability import OPTIONAL
 from tests.support.programs import ROOT
 
+PREVIOUS_RELEASE = "08c765e2"
+"""Version 0.5.0, from which a rolling upgrade must work."""
+
 
 def unpack(release: str) -> Path:
     """Return a folder with the packages of a commit, or skip the test if the history lacks that commit.

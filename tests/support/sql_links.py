@@ -14,7 +14,7 @@ from settlement import Policy
 from settlement.ledger import FinalStatus
 from settlement.plans import Plan
 from settlement.policy import Ending
-from settlement.sql import Finish, Verb
+from settlement.sql import Finish, SettlementAction
 
 
 def nothing_lost(received: Received[Any], status: FinalStatus) -> None:
@@ -41,7 +41,7 @@ def order(queue: SqlQueue[Any], received: Received[Any], outcome: Ending, policy
     return Settlement(received, queue.decide(outcome, received.delivery, policy or Policy()))
 
 
-def settlement_for(received: Received[Any], verb: Verb) -> Settlement:
+def settlement_for(received: Received[Any], verb: SettlementAction) -> Settlement:
     """Mark the delivery as started and build a settlement with the given action."""
     received.started = True
     return Settlement(received, Plan(FinalStatus.ACKED, verb))

@@ -21,7 +21,7 @@ from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, SqlQueue, Table
 from links.sql.model.timing import TIMING
 from settlement import Delivery, Outcome, Policy
 from settlement.ledger import Ledger
-from settlement.sql import ClaimStrategy, Finish, Verb
+from settlement.sql import ClaimStrategy, Finish, SettlementAction
 from tests.servers.mysql import KINDS
 from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
@@ -315,7 +315,9 @@ async def receive(link: Link[Any], count: int = 1) -> list[Received[Any]]:
     return found
 
 
-async def settle(link: Link[Any], received: Sequence[Received[Any]], action: Verb = Finish()) -> list[Verdict]:
+async def settle(
+    link: Link[Any], received: Sequence[Received[Any]], action: SettlementAction = Finish()
+) -> list[Verdict]:
     """Settle deliveries with the same action, in one call."""
     return [*await link.settle([settlement_for(each, action) for each in received])]
 

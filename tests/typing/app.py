@@ -71,5 +71,5 @@ async def main(delivery: Delivery[Email], http: httpx.AsyncClient) -> None:
     with app.testing() as blocking:
         assert_type(blocking, BlockingAppTest)
         assert_type(blocking.waiting(EMAILS), list[Email])
-    async with app.in_memory() as test:
+    async with app.testing() as test:
         assert_type(test.dead(EMAILS), list[Email])

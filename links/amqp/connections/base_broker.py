@@ -30,7 +30,6 @@ from links.amqp.engine.engine import Engine
 from links.amqp.engine.settings import Login, Settings
 from links.amqp.vendors.rabbitmq import Peer
 from links.errors import ConnectionBroken, LinkError, LinkRefused
-from settlement.aliases import AttributeAlias
 from settlement.attempts import RETRY_HEADER
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration, as_seconds, seconds
@@ -266,10 +265,6 @@ class BaseBroker(Broker):
         client.abort(f"no answer to the AMQP open within {CONNECT_TIMEOUT:g} s")
         await trio.sleep_forever()
         raise AssertionError("unreachable: the connection raises")
-
-    # Released names; see docs/compatibility.md.
-    letters = send_queue
-    life = AttributeAlias("connection")
 
 
 async def _run_io(client: ClientConnection, scope: trio.CancelScope) -> None:

@@ -34,7 +34,6 @@ from links.amqp.vendors.artemis import ArtemisQueue, artemis_management
 from links.amqp.vendors.management import ConnectionManagement, lacks_permission
 from links.amqp.vendors.rabbitmq import Peer, QueueInfo
 from links.errors import LinkBroken, LinkRefused
-from settlement.aliases import AttributeAlias
 
 __all__ = ["ALARM", "ATTACH_TIMEOUT", "LOOKUP_RETRY_INTERVAL", "AmqpConnection"]
 
@@ -250,12 +249,7 @@ class AmqpConnection:
         """Attach a sender link in a shared session, to the target by which this broker knows `address`."""
         target = address.on(self.peer)
         if self.peer.is_rabbitmq:
-            try:
-                await self._trial_attach(target)
-            except LinkRefused:
-                if not await self._topic_names_queue(address):  # noqa: ASYNC120 -- a cancelled caller needs no refusal
-                    raise
-                target = Terminus(address.name)
+            await self._trial_attach(target)
             if not (target.address or "").startswith("/"):
                 self._warn_bare_name(address)
         if isinstance(address, RoutedExchange):
@@ -307,34 +301,15 @@ class AmqpConnection:
             )
         return None
 
-    async def _topic_names_queue(self, address: Address) -> bool:
-        """Return whether `address` is a `Topic` whose bare name RabbitMQ accepts as that of an existing queue.
-
-        Earlier releases sent the bare name, so programs may use `Topic(name)` to publish to a queue.
-        """
-        if not isinstance(address, Topic) or address.name.startswith("/"):
-            return False
-        try:
-            await self.queue(address.name)  # first, because the attach would create a missing queue
-            await self._trial_attach(Terminus(address.name))
-        except (LinkRefused, LinkBroken):  # the exchange's refusal says more than a lookup that is denied too
-            return False
-        return True
-
     def _warn_bare_name(self, address: Address) -> None:
         """Warn, once per connection, about an address in the syntax that RabbitMQ accepted before 4.3."""
         if not self._warned_bare_name:
             self._warned_bare_name = True
-            if isinstance(address, Topic):
-                detail = "because there is no exchange of that name that this user can publish to"
-            else:
-                detail = "and creates a transient one if it is missing"
             log.warning(
-                "RabbitMQ treats %s(%r) as a queue, %s; use Queue(name) for a queue, or Topic(name) for an exchange "
-                "that exists",
+                "RabbitMQ treats %s(%r) as a queue, and creates a transient one if it is missing; use Queue(name) for "
+                "a queue, or Topic(name) for an exchange that exists",
                 type(address).__name__,
                 address.name,
-                detail,
             )
 
     async def _available_session(self) -> Session:
@@ -404,9 +379,6 @@ class AmqpConnection:
             raise
         sender.detach()
         raise LinkBroken(f"the broker did not answer the attach request within {ATTACH_TIMEOUT:g} s")
-
-    # Released names; see docs/compatibility.md.
-    connection = AttributeAlias("client")
 
 
 async def _wait_opened(session: Session) -> None:

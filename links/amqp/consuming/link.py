@@ -47,7 +47,6 @@ from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
 from links.amqp.vendors.message_locks import LOCK_MARGIN, LockLosses, locked_until
 from links.errors import AlreadySettled, LeaseLost, LinkBroken, SettlementUnknown
-from links.runtime import adapt_lost_callback
 from settlement.amqp import Accepted, Kept, Modified
 from settlement.groups import alone, raise_bare
 from settlement.ledger import FinalStatus
@@ -141,7 +140,7 @@ class AmqpLink(Link[bytes]):
         self._received_count = 0
         self._stopped = False
         self._until_stopped = trio.CancelScope()
-        self._lost = adapt_lost_callback(lost)
+        self._lost = lost
         self._in_flight: dict[Arrival, Received[bytes]] = {}
         """The at-least-once deliveries that `receive` returned and that are not yet settled or forgotten."""
         receiver.superseded = self._superseded

@@ -18,7 +18,6 @@ from links.amqp.engine.engine import Engine
 from links.amqp.engine.events import Condition, Disposition, Terminus
 from links.amqp.engine.handles import LinkHandle
 from links.errors import LinkError
-from settlement.aliases import AttributeAlias
 
 __all__ = ["ClientDisposition", "Consumer", "Exchange", "Outlet"]
 
@@ -236,10 +235,3 @@ class Exchange:
                     idle += 1
             for consumer in consumers:
                 consumer.outlet.end_drain(consumer)
-
-    # Released names; see docs/compatibility.md.
-    said = AttributeAlias("dispositions")
-
-
-# Released names; see docs/compatibility.md.
-SaidByClient = ClientDisposition

@@ -3,6 +3,3 @@
 from links.pubsub.embedded.errors import ServiceError as ServiceError
 from links.pubsub.embedded.faults import Faults as Faults
 from links.pubsub.embedded.server import EmbeddedPubSub as EmbeddedPubSub
-
-# Released names; see docs/compatibility.md.
-Weather = Faults

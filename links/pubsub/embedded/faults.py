@@ -7,7 +7,6 @@ from datetime import timedelta
 
 import attrs
 
-from settlement.aliases import AttributeAlias
 from settlement.outcomes import Duration, seconds
 
 __all__ = ["Fault", "Faults"]
@@ -46,9 +45,6 @@ class Faults:
         agent_lacks_roles: Whether Pub/Sub's service agent lacks its roles. A dead-letter policy is then accepted, but
             every `delivery_attempt` is 0, and no message is moved.
     """
-
-    # Released names; see docs/compatibility.md.
-    stream_life = AttributeAlias("stream_lifetime")
 
     def __init__(self) -> None:
         self.denied: set[str] = set()

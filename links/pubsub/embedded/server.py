@@ -12,7 +12,6 @@ import trio
 from links.pubsub.asyncio_bridge import open_bridge
 from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.service import Service
-from settlement.aliases import AttributeAlias
 
 __all__ = ["EmbeddedPubSub"]
 
@@ -48,9 +47,6 @@ class EmbeddedPubSub:
         faults: The `Faults` to inject, such as failed calls, lost responses and streams that end.
         service: The gRPC method handlers and their message store.
     """
-
-    # Released names; see docs/compatibility.md.
-    weather = AttributeAlias("faults")
 
     def __init__(self) -> None:
         self.faults = Faults()

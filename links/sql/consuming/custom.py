@@ -28,8 +28,8 @@ _PARAMETERS: Final[Mapping[str, Sequence[str]]] = {
     "lock": ("key",),
     "unlock": ("key",),
 }
-CUSTOM_PARAMETERS: Final = frozenset({"room"}).union(*_PARAMETERS.values())
-"""Every parameter name that a custom statement may use, including `room`, the released alias of `limit`."""
+CUSTOM_PARAMETERS: Final = frozenset(name for names in _PARAMETERS.values() for name in names)
+"""Every parameter name that a custom statement may use."""
 _REQUIRED: Final = {"fetch": ("id",), "extend": ("id", "until"), "lock": ("key",), "unlock": ("key",)}
 _TOKENS: Final = re.compile(
     r"""'(?:[^']|'')*' | "(?:[^"]|"")*" | `[^`]*` | --[^\n]* | /\*.*?\*/ | \$(\w*)\$.*?\$\1\$ | ::
@@ -96,8 +96,6 @@ def _check_combination(custom: Mapping[str, str], claim: ClaimStrategy, table: T
 
 def _check_parameters(event: str, text: str, claim: ClaimStrategy) -> None:
     bound = {found["name"] for found in _TOKENS.finditer(text) if found["name"] is not None}
-    if event == "claim":
-        bound.discard("room")  # Released name of :limit; see docs/compatibility.md.
     names = _PARAMETERS[event]
     needs = _REQUIRED.get(event, ())
     if event == "claim" and isinstance(claim, RowLock):
@@ -160,7 +158,7 @@ async def custom_claim(
     # Skipped rows are not locked, and the statement cannot exclude them, so they may all come first.
     skipped = () if leased else request.skipped
     wanted = request.limit + len(skipped)
-    ids = claimed_ids(await run_custom(session, queue, "claim", limit=wanted, room=wanted, until=until), wanted)
+    ids = claimed_ids(await run_custom(session, queue, "claim", limit=wanted, until=until), wanted)
     if not ids:
         return ClaimResult(complete=True)
 

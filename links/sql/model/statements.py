@@ -622,7 +622,7 @@ class Statements(ABC, Generic[S]):
         """Return parameters with which any of the statements can be planned, and affects no rows of the queue."""
         nulls = dict.fromkeys(("id", "group", "to", "token", "until", "attempt", "delay", "key"))
         next_time = {"moved_key": "", "steps": 0.0, "earliest": 0.0}  # Their columns cannot be NULL.
-        return {**nulls, **next_time, "ids": [], "skip": [], "held": [], "limit": 0, "room": 0, "lease": 1}
+        return {**nulls, **next_time, "ids": [], "skip": [], "held": [], "limit": 0, "lease": 1}
 
 
 def key_columns(table: Table[Any]) -> list[str]:

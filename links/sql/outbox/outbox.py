@@ -33,7 +33,6 @@ from links.sql.table import OutboxTable, script
 from links.sql.transaction import SqlConnection
 from links.sql.writing.inserter import ApplicationRow, Style
 from links.sql.writing.publish import Insert, NewMessage
-from settlement.aliases import keyword_aliases
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message
 from settlement.outcomes import Duration, Outcome, seconds
 
@@ -607,7 +606,6 @@ class OutboxPublisher(Publisher):
             )
             raise
 
-    @keyword_aliases(message="letter")
     async def send_record(self, key: int, message: OutgoingMessage, fingerprint: bytes | None = None) -> None:
         """Send a durable message for an existing record. Most programs call `Outbox.send` instead.
 

@@ -43,8 +43,8 @@ def test_colons_in_strings_identifiers_comments_and_casts_are_not_parameters(tex
 
 
 def test_psycopg_parameters_get_casts_and_now_uses_the_server_clock() -> None:
-    assert for_psycopg("SELECT :now, :until, :key, :room") == (
-        "SELECT clock_timestamp(), %(until)s::timestamptz, %(key)s::text, %(room)s"
+    assert for_psycopg("SELECT :now, :until, :key, :limit") == (
+        "SELECT clock_timestamp(), %(until)s::timestamptz, %(key)s::text, %(limit)s"
     )
 
 

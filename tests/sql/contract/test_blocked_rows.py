@@ -17,7 +17,7 @@ from links.errors import (
 )
 from links.sql.model.timing import TIMING
 from settlement import Ack, Delivery, Outcome
-from settlement.sql import Delay, Finish, Lease, MoveToGroup, MoveToTable, PutBack, Verb
+from settlement.sql import Delay, Finish, Lease, MoveToGroup, MoveToTable, PutBack, SettlementAction
 from tests.support.sql_links import bodies
 from tests.support.sql_variants import (
     Backend,
@@ -142,7 +142,7 @@ SETTLEMENTS = [
     ("sqlite lease", {}, Finish(), "BEFORE DELETE", ROLLBACK),
 )
 async def test_a_blocked_settlement_changes_nothing_and_can_be_retried(
-    backend: Backend, action: Verb, event: str, effect: str
+    backend: Backend, action: SettlementAction, event: str, effect: str
 ) -> None:
     """The other rows of the call are settled. A move is atomic, whichever half is blocked."""
     backend.add(b"good", b"bad", b"also good", group=backend.group)

@@ -46,6 +46,7 @@ KEY = AdvisoryLock("{id}")
             RowLock(),
             "custom['claim'] uses the unknown parameter :until; available parameters: now, group, limit",
         ),
+        ({"claim": "SELECT :room"}, RowLock(), ":room"),
         (
             {"claim": "SELECT :id"},
             RowLock(),

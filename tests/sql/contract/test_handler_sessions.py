@@ -48,7 +48,7 @@ async def test_a_handler_that_locks_its_row_keeps_it_after_the_lease_expires(
         assert await link.extend([received]) == []
         assert received.expires > before
         if outcome != Ack():
-            link.undo(received)  # as before a dead letter is published
+            link.settlement_deferred(received)  # as before a dead letter is published
         assert backend.run("SELECT id FROM jobs FOR UPDATE SKIP LOCKED") == []
         assert await link.settle([Settlement(received, queue.decide(outcome, received.delivery, policy))]) == [None]
     if outcome == Ack():
@@ -69,7 +69,7 @@ async def test_a_renewal_that_leaves_a_coarse_lease_unchanged_does_not_delay_the
         while len(leases) < 100 and leases[-1] != (lease := backend.row()["lease"]):
             leases.append(lease)
             assert await link.extend([received]) == []
-        link.undo(received)  # as before a dead letter is published
+        link.settlement_deferred(received)  # as before a dead letter is published
         with trio.fail_after(30):
             insert = partial(backend.run, "INSERT INTO dead (id, payload) VALUES (1, 'dead letter')")
             await trio.to_thread.run_sync(insert, abandon_on_cancel=True)

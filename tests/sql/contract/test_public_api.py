@@ -17,7 +17,7 @@ import links.sql
 from actors import connected
 from actors.testing import make_delivery
 from links.sql import OutboxTable, SqlBroker, Table
-from settlement import Delivery, OutgoingMessage
+from settlement import Delivery
 from tests.support.sql_variants import BACKENDS, Backend, serving
 from tests.support.waiting import until
 
@@ -35,25 +35,6 @@ def test_help_lists_the_public_classes() -> None:
     text = pydoc.plain(pydoc.render_doc(links.sql))
     for name in ("SqlBroker", "Table", "Outbox", "Lease"):
         assert f"class {name}(" in text
-
-
-@pytest.mark.sqlite
-@pytest.mark.parametrize("keyword", ["message", "letter"])
-async def test_publishers_accept_current_and_released_keywords(sqlite: Backend, keyword: str) -> None:
-    broker = sqlite.broker()
-    outbox = links.sql.Outbox(RECORDS, broker)
-    for statement in outbox.ddl().split(";"):
-        sqlite.run(statement)
-    publisher: Any = broker.publisher(sqlite.table())
-    recording: Any = outbox.register("jobs", publisher)
-    async with connected(broker):
-        assert broker.connection is broker.life
-        await publisher.send(**{keyword: OutgoingMessage(b"a")})
-        await publisher.publish_many(**{f"{keyword}s": [b"b"]})
-        await recording.send(**{keyword: OutgoingMessage(b"c")})
-        await recording.send_record(1, **{keyword: OutgoingMessage(b"c")})
-    assert sqlite.payloads() == [b"a", b"b", b"c", b"c"]
-    assert RECORDS.letters == RECORDS.queue_table
 
 
 @pytest.mark.sqlite
@@ -155,14 +136,11 @@ async def test_outbox_durations_accept_timedelta(sqlite: Backend) -> None:
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("parameter", [":limit", ":room"])
 @pytest.mark.parametrize("variant", [each for each in BACKENDS if "advisory" not in str(each.id)])
-async def test_custom_claim_accepts_both_names_of_the_limit(
-    variant: str, parameter: str, request: pytest.FixtureRequest
-) -> None:
+async def test_custom_claim_takes_a_limit(variant: str, request: pytest.FixtureRequest) -> None:
     database = Backend.of(variant, 1, request).create()
     database.add(b"a", b"b", b"c")
-    newest = f"ORDER BY id DESC LIMIT {parameter}"
+    newest = "ORDER BY id DESC LIMIT :limit"
     lease = "UPDATE jobs SET locked_until = :until WHERE"
     if not database.leased:
         claim = f"SELECT id FROM jobs {newest} FOR UPDATE SKIP LOCKED"  # noqa: S608
@@ -172,7 +150,7 @@ async def test_custom_claim_accepts_both_names_of_the_limit(
             "UPDATE jobs SET locked_until = expiry WHERE locked_until IS NULL ORDER BY id DESC LIMIT n; "
             "SELECT id FROM jobs WHERE locked_until = expiry; END"
         )
-        claim = f"CALL claim_jobs(:until, {parameter})"
+        claim = "CALL claim_jobs(:until, :limit)"
     else:
         claim = f"{lease} id IN (SELECT id FROM jobs WHERE locked_until IS NULL {newest}) RETURNING id"  # noqa: S608
     custom = {"claim": claim, "fetch": "SELECT * FROM jobs WHERE id = :id"}

@@ -18,7 +18,7 @@ from links.errors import (
 )
 from links.sql import Table
 from settlement import Delivery, Outcome, OutgoingMessage, Policy, Retry
-from settlement.sql import Delay, Finish, MoveToTable, PutBack, Verb
+from settlement.sql import Delay, Finish, MoveToTable, PutBack, SettlementAction
 from tests.support.sql_variants import (
     Backend,
     backends,
@@ -110,7 +110,7 @@ async def test_a_renamed_id_column_blocks_claims_and_settlements(backend: Backen
 @with_processed_at
 @pytest.mark.parametrize("action", [Finish(), PutBack(count=False), Delay(5.0, count=False), MOVE], ids=str)
 async def test_a_settlement_is_not_applied_until_a_column_is_restored(
-    backend: Backend, action: Verb, column: str
+    backend: Backend, action: SettlementAction, column: str
 ) -> None:
     backend.add(b"a", b"b")
     async with linked(backend.queue(), POLICY) as link:

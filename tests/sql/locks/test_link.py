@@ -433,7 +433,7 @@ async def test_undo_rolls_back_only_if_the_handler_used_a_transaction(autojump_c
         async with transaction(one.delivery):
             pass
         for received in (one, two):
-            link.undo(received)
+            link.settlement_deferred(received)
         await link.settle([finish(one), finish(two)])
     assert [action for action in server.actions if action[1] == "undo"] == [(-1, "undo")]
 

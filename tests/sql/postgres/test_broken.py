@@ -92,7 +92,7 @@ async def test_connection_loss_while_attaching_an_advisory_queue(
             with trio.fail_after(PATIENCE):
                 async with open_runtime(subscription) as runtime:
                     await until(lambda: runtime.ledger("jobs").acked == 1)
-        assert broker.lives == 1
+        assert broker.connection_count == 1
 
 
 async def test_broker_restart_while_resolving_the_dead_letter_table(
@@ -134,7 +134,7 @@ async def test_broker_restart_while_resolving_the_dead_letter_table(
 
             nursery.start_soon(later)
             async with attached(queue, policy=Policy(max_attempts=2, dead_letter=namesake)):
-                assert queue.broker.lives == 2
+                assert queue.broker.connection_count == 2
             nursery.cancel_scope.cancel()
 
 
