@@ -176,8 +176,10 @@ class Executor:
         if failure is not None and not first_attempt.cancel_called:
             raise failure
 
-    async def run(self) -> None:
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until `close` or a failure, which `error` then gives. Raises any unexpected exception of a submission.
+
+        `start_soon` and `call_later` work once this has started.
 
         Cancellation: shielded until the deadline that the owner passes to `abort`. A hanging thread is abandoned.
         """
@@ -186,6 +188,7 @@ class Executor:
                 if self._mutex is None:
                     self._nursery.start_soon(self._keep_time)
                 self._unpause()
+                task_status.started()
                 await self._stopped.wait()
                 self._nursery.cancel_scope.cancel()
 

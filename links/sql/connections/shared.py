@@ -70,13 +70,16 @@ class Connections:
             if self._earlier_connections == 0:
                 await self.notifier.open()
             async with trio.open_nursery() as nursery:
-                for executor in self._executors:
-                    nursery.start_soon(self._serve, executor)
                 if self._watch is not None:
                     nursery.start_soon(self._watch.run)
                     nursery.start_soon(self._expire_idle_connections)
                 nursery.start_soon(self.notifier.run)
                 try:
+                    # Links give the executors tasks as soon as the broker is up. Starting waits for nothing, but trio
+                    # does not hand over a task whose start is cancelled, and would wait for it to end.
+                    with trio.CancelScope(shield=True):
+                        for executor in self._executors:
+                            await nursery.start(self._serve, executor)
                     with self._broker.up():
                         started()
                         while not (self.queues.error or self.publishing.error):
@@ -105,9 +108,9 @@ class Connections:
             _expire(self.dialect.pools)
 
     @trio.lowlevel.enable_ki_protection
-    async def _serve(self, executor: Executor) -> None:
+    async def _serve(self, executor: Executor, task_status: trio.TaskStatus[None]) -> None:
         try:
-            await executor.run()
+            await executor.run(task_status)
         finally:
             self._changed.unpark_all()
 

@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 import pytest
 import trio
 
-from actors import App, Job
+from actors import App, Job, connected
 from links.errors import LinkRefused
 from links.sql import Lease, SqlBroker, Table, transaction
 from links.sql.connections.executor import Executor
@@ -21,7 +21,8 @@ from links.sql.model.session import Disconnected, Failure, StatementFailed
 from links.sql.model.timing import TIMING
 from settlement import DeadLetter
 from tests.support.faulty_network import faulty_network
-from tests.support.sql_variants import backends, set_schema_check_interval, shorten_retry_delays
+from tests.support.sql_links import attached, bodies
+from tests.support.sql_variants import backends, set_schema_check_interval, settle, shorten_retry_delays
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.slow
@@ -119,6 +120,32 @@ async def test_a_job_that_is_cancelled_after_a_renewal_whose_reply_was_lost_uses
             network.admit()
             await until(lambda: not site.bodies())
     assert attempts == [1, 1]
+
+
+@on_servers
+async def test_a_row_that_was_claimed_ahead_is_delivered_after_an_outage(backend, monkeypatch):
+    """A full limit leaves a link with such rows. Their timer starts anew at the moment when the broker is up again."""
+    monkeypatch.setattr(TIMING, "reconnect", 0.2)
+    backend.add(b"settled", b"claimed ahead", b"waiting")
+    async with faulty_network("127.0.0.1", urlsplit(backend.tables.url).port) as network:
+        broker = SqlBroker(network.url(backend.tables.url))
+        queue = broker.queue(backend.table(), claim=Lease(600))
+        async with connected(broker), attached(queue) as link, trio.open_nursery() as nursery:
+            nursery.start_soon(link.until_broken)
+            assert await settle(link, await link.receive(1)) == [None]
+            assert [row["locked_until"] is not None for row in backend.rows()] == [True, False]
+
+            network.refuse()
+            network.cut()
+            broker.database.probe()
+            await broker.database.connections.closing.wait()
+            network.admit()
+            await broker.until_up(after=1)
+
+            received = await link.receive(1)
+            assert (bodies(received), received[0].delivery.attempt) == ([b"claimed ahead"], 1)
+            assert await settle(link, received) == [None]
+            nursery.cancel_scope.cancel()
 
 
 @on_servers
