@@ -33,6 +33,8 @@ T = TypeVar("T")
 Work: TypeAlias = Callable[[], Coroutine[Any, Any, T]]
 _BUSY_PAUSE: Final = 0.0275
 """The average number of seconds between two attempts to lock a database."""
+_CLOSING: Final = trio.lowlevel.RunVar[dict[trio.Event, str]]("closing_connections")
+"""For each connection that a thread has yet to close, the event that is set afterwards and the name of its database."""
 
 
 class LockedOut(ConnectionBroken):
@@ -69,6 +71,20 @@ async def while_busy(attempt: Callable[[], Awaitable[object]]) -> None:
         if trio.current_time() >= deadline:
             raise Busy(f"another connection has kept the database locked for {TIMING.locked_database:g} s")
         await trio.sleep(busy_pause())
+
+
+def _closing_connections() -> dict[trio.Event, str]:
+    """Return the value of `_CLOSING` for this `trio.run`."""
+    closing = _CLOSING.get({})
+    _CLOSING.set(closing)
+    return closing
+
+
+async def until_closed(name: str) -> None:
+    """Wait for the connections to the database `name` that threads are still closing. Cancellation: they go on."""
+    for closed, database in [*_closing_connections().items()]:
+        if database == name:
+            await closed.wait()
 
 
 class Mutex:
@@ -195,14 +211,17 @@ class ThreadRunner(Runner):
     `trio.to_thread` cannot interrupt a statement, and its task switches would cost more than the statements do.
     """
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, name: str) -> None:
         super().__init__(session)
+        self._name = name
         self._token = trio.lowlevel.current_trio_token()
         self._mutex = Mutex()
         self._flags = threading.Lock()
         """Guards `_in_use` and `_closing`, which both trio and the worker thread use."""
         self._in_use = False
         self._closing = False
+        self._closed = trio.Event()
+        self._all_closing = _closing_connections()
 
     def _in_thread(self, function: Callable[[], Any], done: Callable[[Any], None]) -> None:
         def deliver(outcome: Any) -> None:
@@ -224,7 +243,20 @@ class ThreadRunner(Runner):
                 self._in_use = False
                 closing = self._closing
             if closing:
-                self.session.close()
+                self._close_session()
+
+    def _close_session(self) -> None:
+        """Close the session in the current worker thread, and report that to trio."""
+
+        def report() -> None:
+            self._all_closing.pop(self._closed, None)
+            self._closed.set()
+
+        try:
+            self.session.close()
+        finally:
+            with contextlib.suppress(trio.RunFinishedError):  # the thread was abandoned
+                self._token.run_sync_soon(report)
 
     async def run(self, work: Work[T], *, abandon: bool = False, keep_locks: bool = False, brief: bool = False) -> T:
         finished = trio.Event()
@@ -283,29 +315,30 @@ class ThreadRunner(Runner):
         self._in_thread(partial(self._call, work), lambda outcome: done(getattr(outcome, "error", None)))
 
     def _begin_closing(self) -> bool:
-        """Return whether the caller must close the session. A thread that is using it does so when it finishes."""
+        """Return whether a new thread is closing the session. A thread that is using it does so when it finishes."""
         with self._flags:
             if self._closing:
                 return False
             self._closing = True
+            self._all_closing[self._closed] = self._name
             if self._in_use:
                 self.session.interrupt()
-            else:
-                self.session.retire()
-            return not self._in_use
+                return False
+            self.session.retire()
+        trio.lowlevel.start_thread_soon(self._close_session, lambda _: None)
+        return True
 
     def close(self) -> None:
-        if self._begin_closing():
-            trio.lowlevel.start_thread_soon(self.session.close, lambda _: None)
+        self._begin_closing()
 
     async def aclose(self) -> None:
         if self._begin_closing():
-            await self._wait_for(self.session.close)
+            await self._closed.wait()
 
 
 async def connect(session: Session, name: str, *, identify: bool = False) -> Runner:
     """Open a session of the database `name`. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: it is closed."""
-    runner = ThreadRunner(session) if session.blocking else Runner(session)
+    runner = ThreadRunner(session, name) if session.blocking else Runner(session)
     try:
         await while_busy(partial(runner.run, session.open, abandon=True))
         if identify:

@@ -14,6 +14,7 @@ from links.sql.connections.connector import Connector
 from links.sql.connections.executor import Executor, WriterMutex
 from links.sql.connections.notifier import Consumers
 from links.sql.connections.pool import Pool
+from links.sql.connections.runner import until_closed
 from links.sql.model.timing import TIMING
 
 
@@ -96,9 +97,13 @@ class Connections:
                 async with trio.open_nursery() as nursery:
                     for pool in {*self._pools}:
                         nursery.start_soon(pool.aclose)
-                if self._watch is not None and self.closing.is_set() and self.failure is None:
-                    closing.deadline -= close_timeout / 2  # interrupting a statement takes time too
-                    await self._watch.end_lost_sessions()
+                if self.closing.is_set() and self.failure is None:
+                    if self._watch is None:
+                        # The last connection to a file writes its log back, so the process must not exit before.
+                        await until_closed(self.dialect.name)
+                    else:
+                        closing.deadline -= close_timeout / 2  # interrupting a statement takes time too
+                        await self._watch.end_lost_sessions()
         if self.failure is not None:
             raise ConnectionBroken(str(self.failure)) from self.failure.__cause__
 

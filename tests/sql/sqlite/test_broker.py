@@ -4,21 +4,28 @@ import os
 import re
 import sqlite3
 import tempfile
+import threading
+import time
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
 
+from actors import App, Job
 from links.errors import ConnectionBroken, LinkRefused, NotConnected
-from links.sql import SqlBroker, Table
+from links.sql import SqlBroker, Table, transaction
 from links.sql.model.timing import TIMING
-from settlement import Policy
+from links.sql.sqlite.session import SqliteSession
+from settlement import Delivery, Policy
 from settlement.sql import Finish, MoveToTable
+from tests.support.programs import python
 from tests.support.sql_links import attached, bodies, open_link, settlement_for
 from tests.support.sqlite_fixtures import Database, WriteLockHolder
 from tests.support.virtual_clock import VirtualClock
+from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.sqlite
 
@@ -117,6 +124,10 @@ async def test_connect_fails_if_the_file_stays_locked(
         await connect_and_close(database)
 
 
+def files_in(folder: Path) -> list[str]:
+    return [each.name for each in folder.iterdir()]
+
+
 async def test_the_broker_enables_wal_and_closes_the_file(tmp_path: Path) -> None:
     """No WAL file remains after the last close."""
     path = tmp_path / "q.db"
@@ -126,9 +137,89 @@ async def test_the_broker_enables_wal_and_closes_the_file(tmp_path: Path) -> Non
     for _ in range(2):
         async with broker.connect():
             await broker.publisher(minimal_table()).publish(b"x")
+        # This comes first, because closing the test's own connection would remove the log too.
+        assert files_in(tmp_path) == ["q.db"]
     with closing(sqlite3.connect(path)) as connection:
         assert connection.execute("PRAGMA journal_mode").fetchone() == ("wal",)
-    assert [each.name for each in tmp_path.iterdir()] == ["q.db"]
+        assert connection.execute("SELECT count(*) FROM jobs").fetchone() == (2,)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("closes", ["at once", "late"])
+async def test_the_file_has_a_handlers_writes_after_the_app_has_stopped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, closes: str
+) -> None:
+    """A transaction's connection is closed in the background, so it can be the last one."""
+    close = SqliteSession.close
+
+    def close_late(session: SqliteSession) -> None:
+        time.sleep(0.3 if session.for_user else 0)
+        close(session)
+
+    if closes == "late":
+        monkeypatch.setattr(SqliteSession, "close", close_late)
+    job = Job("work", int)
+    app = App(SqlBroker(tmp_path / "q.db"))
+
+    @app.handle(job)
+    async def work(delivery: Delivery[int]) -> None:
+        async with transaction(delivery) as connection:
+            await connection.execute("CREATE TABLE notes AS SELECT 7")
+
+    async with app.open(create=True) as runtime:
+        await app.publish(job, 1)
+        await runtime.wait_for("work", acked=1, within=PATIENCE)
+    assert files_in(tmp_path) == ["q.db"]
+    with closing(sqlite3.connect(tmp_path / "q.db")) as connection:
+        assert connection.execute("SELECT *, (SELECT count(*) FROM work) FROM notes").fetchall() == [(7, 0)]
+
+
+@pytest.mark.slow
+async def test_connections_that_close_together_take_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise each could find another still open, and none would write the log back."""
+    database = Database(tmp_path / "q.db").create()
+    alone = threading.Lock()
+    overlaps: list[sqlite3.Connection] = []
+
+    class Lingering(sqlite3.Connection):
+        def close(self) -> None:
+            if alone.acquire(blocking=False):
+                time.sleep(0.05)
+                alone.release()
+            else:
+                overlaps.append(self)
+            super().close()
+
+    async def serve(task_status: trio.TaskStatus[None]) -> None:
+        broker = database.broker()
+        async with broker.connect():
+            await broker.publisher(database.table()).publish(b"x")
+            task_status.started()
+            await trio.sleep_forever()
+
+    monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=Lingering))
+    async with trio.open_nursery() as nursery:
+        for _ in range(2):
+            await nursery.start(serve)
+        nursery.cancel_scope.cancel()
+    assert (overlaps, files_in(tmp_path)) == ([], ["q.db"])
+
+
+@pytest.mark.slow
+@pytest.mark.servers
+def test_the_file_has_a_commands_writes_after_it_has_ended(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(
+        "from actors import App, Job\n"
+        "from links.sql import SqlBroker\n"
+        "app = App(SqlBroker('sqlite:///data/q.db'))\n"
+        "app.handle(Job('work', int))(print)\n"
+    )
+    (tmp_path / "data").mkdir()
+    for line in ("create shop:app", "publish shop:app 1", "stats shop:app", "check shop:app"):
+        result = python(tmp_path, "-m", "actors.cli", *line.split())
+        assert (result.returncode, files_in(tmp_path / "data")) == (0, ["q.db"]), (line, result.stderr)
+    with closing(sqlite3.connect(tmp_path / "data/q.db")) as connection:
+        assert connection.execute("SELECT count(*) FROM work").fetchone() == (1,)
 
 
 async def delete_files_while_claimed(database: Database) -> None:
