@@ -355,6 +355,36 @@ def test_a_signal_that_is_repeated_at_once_only_drains(tmp_path):
     assert (result.returncode, "second signal" in result.stderr) == (0, False)
 
 
+FORKING = """
+import multiprocessing, os, signal, time
+from actors import Subscription
+from links.memory import MemoryBroker
+
+# This runs before the command's own hook, so the child gets the signal as early as a process pool can send it.
+os.register_at_fork(after_in_child=lambda: os.kill(os.getpid(), signal.SIGTERM))
+
+async def fork(delivery):
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=[1])
+    child.start()
+    child.join()
+    print(child.exitcode)
+
+broker = MemoryBroker()
+broker.fill("orders", [b"lamp"])
+app = Subscription(broker.queue("orders"), fork)
+"""
+
+
+@pytest.mark.servers
+def test_a_signal_for_a_child_that_has_just_been_forked_ends_only_the_child(tmp_path):
+    (tmp_path / "forking.py").write_text(FORKING)
+    with started("run forking:app", stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        assert int(process.stdout.readline()) == -signal.SIGTERM
+        process.terminate()
+        _, errors = process.communicate()
+    assert (process.returncode, errors.count("draining"), "second signal" in errors) == (0, 1, False)
+
+
 STUCK = """
 import multiprocessing, signal, sqlite3, threading, trio
 from actors import Subscription, in_thread
