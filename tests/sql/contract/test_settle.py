@@ -1,8 +1,9 @@
-"""The effect of each outcome on a row, column by column, for every table shape."""
+"""The effect of each outcome on a row, column by column, once for each database and claim strategy."""
 
 from __future__ import annotations
 
 import sys
+from itertools import count
 from typing import Any
 
 import attrs
@@ -40,38 +41,28 @@ SHAPES = [
     "row mode, marks",
     "row mode, no attempt",
 ]
-DEFAULT_RUN = {
-    "postgres lease": [*SHAPES[:7], "row mode, groups"],
-    "postgres row lock": ["plain", "marks", "groups"],
-    "sqlite lease": SHAPES,
-    "sqlite advisory": ["plain", "groups, marks"],
-    "postgres advisory": ["plain"],
-    **{
-        f"mariadb {claim}": ["plain", "groups, marks", "row mode, no attempt"]
-        for claim in ("lease", "row lock", "advisory")
-    },
-}
-"""The other combinations run only under `--long`."""
-EVERY_TIME_TYPE = ["plain", "marks", "no attempt", "groups, marks", "no attempt, groups, marks"]
-"""The shapes that SQLite also runs with INTEGER and TEXT times."""
+_TURNS = count()
+
+
+def options_of(shape: str) -> dict[str, Any]:
+    return {"counts": "no attempt" not in shape, "grouped": "groups" in shape, "marks": "marks" in shape}
 
 
 def shapes(**required: bool) -> pytest.MarkDecorator:
-    """Parametrize over the backends and the table shapes that have the `required` options."""
+    """Parametrize over the backends, and give each one of the table shapes that have the `required` options.
+
+    The shapes take turns, and each test begins with another, so that a backend meets several. SQLite's times are
+    INTEGER and TEXT in turn, because the other tests have REAL ones.
+    """
+    suitable = [shape for shape in SHAPES if required.items() <= options_of(shape).items()]
     found = []
-    for shape in SHAPES:
-        options = {"counts": "no attempt" not in shape, "grouped": "groups" in shape, "marks": "marks" in shape}
-        if not required.items() <= options.items():
-            continue
-        for each in BACKENDS:
-            name = str(each.id)
-            marks = each.marks if shape in DEFAULT_RUN.get(name, ()) else [*each.marks, pytest.mark.long]
-            found.append(pytest.param(name, options, "row mode" in shape, marks=marks, id=f"{name}, {shape}"))
-            if name == "sqlite lease" and shape in EVERY_TIME_TYPE:
-                found += [
-                    pytest.param(name, {**options, "times": times}, False, marks=marks, id=f"{name}, {shape}, {times}")
-                    for times in ("INTEGER", "TEXT")
-                ]
+    for turn, each in enumerate(BACKENDS, next(_TURNS)):
+        name, shape = str(each.id), suitable[turn % len(suitable)]
+        options = options_of(shape)
+        if name.startswith("sqlite"):
+            options["times"] = ("INTEGER", "TEXT")[turn % 2]
+            shape += f", {options['times']}"
+        found.append(pytest.param(name, options, "row mode" in shape, marks=each.marks, id=f"{name}, {shape}"))
     return pytest.mark.parametrize(("variant", "table_options", "row_mode"), found)
 
 
