@@ -21,6 +21,8 @@ from tests.chaos.messages import (
     TWIN,
 )
 
+pytestmark = pytest.mark.long
+
 CONFIGURATIONS = of_server("pubsub") | of_server("rabbitmq") | of_server("postgres")
 CONFIGURATIONS |= {each.name: each for each in JOBS}
 CONFIGURATIONS["alone"] = attrs.evolve(CONFIGURATIONS["job-trio"], name="alone", workers=("a",))

@@ -9,6 +9,8 @@ from tests.chaos.sets.checker import Effect, Figure, History, check, check_figur
 from tests.chaos.sets.meters import for_sets, statements_in
 from tests.chaos.sets.plan import DELETED, ENDLESS, FAILING, REPLAYED, UNDECODABLE, plan
 
+pytestmark = pytest.mark.long
+
 
 def call(time, name, member_of=None):
     return {"time": time, "name": name, "set": member_of}
