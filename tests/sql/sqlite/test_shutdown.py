@@ -15,6 +15,7 @@ from actors import connected
 from links.abc import Link, Received, Verdict
 from links.errors import ConnectionBroken, NotApplied
 from links.sql import Lease
+from links.sql.connections.executor import Executor
 from links.sql.sqlite.session import SqliteSession
 from tests.support.sql_links import attached, finish, open_link
 from tests.support.sqlite_fixtures import Database, Gate, WriteLockHolder
@@ -250,6 +251,36 @@ async def test_a_hung_connect_can_be_cancelled(monkeypatch: pytest.MonkeyPatch, 
     assert hang.hanging
     hang.open()
     await until(lambda: hang.closed)
+
+
+async def test_a_cancellation_while_the_executors_start_does_not_hang(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """An executor is shielded, so it ends only if the broker gets far enough to stop it."""
+    broker = Database(tmp_path / "q.db").create().broker()
+    run = Executor.run
+    scope = trio.CancelScope()
+
+    async def cancel_and_run(executor: Executor, task_status: trio.TaskStatus[None]) -> None:
+        scope.cancel()
+        with trio.CancelScope(shield=True):
+            await trio.testing.wait_all_tasks_blocked()  # The cancellation takes some steps to reach the connections.
+        await run(executor, task_status)
+
+    async def connect() -> None:
+        with scope:
+            async with broker.connect():
+                await trio.sleep_forever()
+
+    monkeypatch.setattr(Executor, "run", cancel_and_run)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(connect)
+        try:
+            await until(lambda: scope.cancelled_caught)
+        finally:
+            connections = broker.database.connections
+            for executor in (connections.queues, connections.publishing):  # so that a failure does not hang the test
+                executor.abort(trio.current_time())
 
 
 # --- a broken connection
