@@ -44,9 +44,8 @@ from actors.supervision.delay_timer import DelayTimer
 from actors.supervision.drain import Drain
 from actors.supervision.isolation import Isolation
 from actors.supervision.publishing import Publishers
-from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.startup import StartUp
-from actors.supervision.supervisor import Supervisor, unless_broken
+from actors.supervision.supervisor import RestartLimits, Supervisor, unless_broken
 from actors.supervision.throttle import Throttle
 from links.abc import Broker, ConnectionState, Publisher, in_background, log, log_fields
 from links.background import if_slow

@@ -24,17 +24,16 @@ from actors.reporting.health import Health, Problem, RunningCall, Statistics
 from actors.reporting.waiting import wait_for, wait_until
 from actors.running_subscription import RunningSubscription
 from actors.schedule import Schedule
+from actors.session.closing import wakers_of
 from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, OfJob, Subscription, limiting_of
 from actors.supervision.connection import Connection
 from actors.supervision.drain import Drain
 from actors.supervision.pause_follower import PauseFollower, PauseTable
-from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_of, warn_of_doubtful_times
-from actors.supervision.set_waker import wakers_of
 from actors.supervision.share_keeper import StoreCheck, keepers_of
 from actors.supervision.startup import StartUp
 from actors.supervision.stored_delay_relay import StoredDelayRelay, is_optional_relay, relay_subscriptions
-from actors.supervision.supervisor import Supervisor
+from actors.supervision.supervisor import RestartLimits, Supervisor
 from links.abc import Broker, ConnectionState, Publisher, log, require_trio
 from links.errors import LinkError
 from links.runtime import OPEN_BROKER, CleanupLimit, Role, connection_of, current_loop, resources_of, with_resources

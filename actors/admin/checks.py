@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
@@ -9,7 +10,6 @@ from typing import Final, Literal, Protocol, runtime_checkable
 
 import attrs
 
-from actors.admin.diverted_log import diverted_warnings
 from actors.admin.queues import CLOSE_TIMEOUT, reaching, responding
 from actors.admin.ticks import tick_queues, waiting_ticks
 from actors.running_subscription import warn_of_default_drop
@@ -23,8 +23,38 @@ from links.runtime import CHECKING, call_under_trio, resources_of, using
 from settlement.groups import leaves
 from settlement.outcomes import RetryAfter
 
+_receivers: list[Callable[[str], object]] = []
 _TICKS_SHOWN: Final = 10
 """The most ticks that the warning about ticks without a schedule lists."""
+
+
+@contextmanager
+def diverted_warnings(receive: Callable[[str], object]) -> Generator[None, None, None]:
+    """Pass the text of each warning or error to `receive` during the block, instead of logging it.
+
+    A filter or handler would see nothing that a level, an earlier filter, `dictConfig` or `logging.disable` suppresses.
+    This therefore overrides the two methods of the logger that apply those settings, and changes none of them.
+    """
+    _receivers.append(receive)
+    vars(log).update(isEnabledFor=_is_enabled_for, handle=_handle)
+    try:
+        yield
+    finally:
+        _receivers.remove(receive)
+        if not _receivers:
+            del vars(log)["isEnabledFor"], vars(log)["handle"]
+
+
+def _is_enabled_for(level: int) -> bool:
+    return level >= logging.WARNING or type(log).isEnabledFor(log, level)
+
+
+def _handle(record: logging.LogRecord) -> None:
+    if record.levelno < logging.WARNING:
+        type(log).handle(log, record)
+        return
+    for receive in _receivers:
+        receive(record.getMessage())
 
 
 @runtime_checkable

@@ -18,9 +18,8 @@ from actors.app.unawaited import call_checking_awaits
 from actors.event_loops import NeverBegan, lacks_asyncio, lacks_trio, needing_asyncio, needs_asyncio
 from actors.exits import raise_as_error
 from actors.reporting.calls import keep_context
-from actors.session.handler_threads import call_in_own_thread
 from actors.session.raised import note_raised
-from actors.session.thread_calls import THREAD_CALLS
+from actors.session.thread_calls import THREAD_CALLS, call_in_own_thread
 from actors.subscription import is_async
 from links.runtime import is_trio_function
 from settlement.groups import raise_bare

@@ -21,7 +21,7 @@ from importlib import import_module
 from typing import Any, Final, TypeVar
 
 from actors.session.django_guard import has_begun, loaded_django_db, unless_held
-from actors.session.handler_threads import at_end_of_thread
+from actors.session.thread_calls import at_end_of_thread
 from links.abc import log
 
 R = TypeVar("R")

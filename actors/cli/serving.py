@@ -19,8 +19,8 @@ from actors.cli.application import Application, runtime_of, with_application
 from actors.cli.refusals import how_to_start_the_others
 from actors.cli.signals import escalating
 from actors.cli.terminal import Terminal
-from actors.monitoring.counts import copy_counts, delivery_counts
 from actors.monitoring.sampler import INTERVAL
+from actors.monitoring.snapshot import copy_counts, delivery_counts
 from actors.monitoring.status import StatusApp, name_application
 from actors.portal.asyncio_portal import run_asyncio
 from actors.reporting.job_output import JobOutput

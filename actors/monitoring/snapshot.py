@@ -1,4 +1,7 @@
-"""Builds the JSON of the status page and the probes, from any thread. It has no messages and no error texts."""
+"""Builds the JSON of the status page and the probes, from any thread. It has no messages and no error texts.
+
+The command prints a ledger in the same form, whose keys are the attributes of `Ledger`.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,6 @@ from itertools import pairwise
 import attrs
 
 from actors.monitoring.attention import JobFacts, needing_attention
-from actors.monitoring.counts import copy_counts, delivery_counts
 from actors.monitoring.history import STEP, History
 from actors.monitoring.sampler import INTERVAL, Sampler, monitored
 from actors.reporting.health import Health, Statistics
@@ -21,10 +23,21 @@ from actors.supervision.scheduler import RunningSchedule
 from links.abc import ConnectionState
 from links.runtime import connection_of
 from links.waiting import HasWaitingJobs
-from settlement.ledger import Ledger
+from settlement.ledger import FinalStatus, Ledger
 
+_DELIVERIES = ("received", *(each.name.lower() for each in FinalStatus), "in_flight")
 STARTING = Health("starting", ready=False)
 """The health to report until there is a runtime."""
+
+
+def delivery_counts(ledger: Ledger) -> dict[str, int]:
+    """Return the counts of deliveries."""
+    return {name: getattr(ledger, name) for name in _DELIVERIES}
+
+
+def copy_counts(ledger: Ledger) -> dict[str, int]:
+    """Return the counts of retry copies."""
+    return {"owed": ledger.owed, **dict(ledger.copies.right)}
 
 
 def health_json(health: Health) -> dict[str, object]:

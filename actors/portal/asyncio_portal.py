@@ -15,9 +15,8 @@ import trio
 
 from actors.event_loops import RUN_IN_ASYNCIO, needing_asyncio
 from actors.exits import IN_ASYNCIO_JOB, raise_as_error
-from actors.portal.base import BasePortal, publish_within
+from actors.portal.base import POLL_INTERVAL, BasePortal, StartLimit, publish_within
 from actors.portal.handler_tasks import HandlerTasks, NoEventLoop, never_began
-from actors.portal.start_limit import POLL_INTERVAL, StartLimit
 from actors.runtime import Runtime, run_during_block
 from actors.session.django_guard import guarding_django
 from actors.session.raised import note_raised

@@ -8,8 +8,7 @@ from concurrent.futures import wait
 from functools import partial
 from typing import Any, ParamSpec, Self, TypeVar, overload
 
-from actors.portal.base import BasePortal, publish_within
-from actors.portal.start_limit import POLL_INTERVAL, StartLimit
+from actors.portal.base import POLL_INTERVAL, BasePortal, StartLimit, publish_within
 from links.abc import Publisher
 from settlement.delivery import NO_HEADERS
 from settlement.outcomes import Duration

@@ -30,7 +30,7 @@ from actors.session.in_flight import InFlight
 from actors.session.lease_keeper import LeaseKeeper
 from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
 from actors.supervision.publishing import PUBLISH_FAILED, Publishers
-from actors.supervision.restart_policy import backoff
+from actors.supervision.supervisor import backoff
 from links.abc import log, log_fields
 from links.errors import PublishNotAccepted
 from settlement.delivery import name_of

@@ -3,7 +3,7 @@
 A lease is a value that the server stores, so it needs no connection. For a link that `keeps_leases`, the runtime
 therefore separates two questions:
 
-* *Can the link receive?* `actors.session.receive_failures` answers that. If it cannot, the subscription is degraded and
+* *Can the link receive?* `actors.session.intake` answers that. If it cannot, the subscription is degraded and
   starts nothing new. The session goes on, also while its broker reconnects.
 * *Is a delivery still ours?* Only its lease answers that. So a handler is cancelled only by its `within`, a drain, the
   end of the runtime, or the `LeasesLost` that this actor sends to the link actor.

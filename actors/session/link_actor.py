@@ -55,7 +55,6 @@ from actors.session.capacity import Capacity
 from actors.session.confirmer import Confirmer
 from actors.session.dead_letter_publisher import DeadLetterPublisher
 from actors.session.decoding import Decoder
-from actors.session.handler_threads import HandlerThreads
 from actors.session.in_flight import InFlight
 from actors.session.intake import Intake, SessionParts
 from actors.session.lease_keeper import LeaseKeeper
@@ -66,9 +65,9 @@ from actors.session.pre_settlement import PreSettlement
 from actors.session.progress import watch_progress
 from actors.session.serial import SerialKeys
 from actors.session.services import Services
-from actors.session.settlement_retrier import SettlementRetrier
-from actors.session.settler import Settler
+from actors.session.settler import SettlementRetrier, Settler
 from actors.session.suspect_intake import SuspectIntake
+from actors.session.thread_calls import HandlerThreads
 from actors.session.worker import Worker, WorkerContext
 from actors.session.worker_pool import WorkerPool
 from actors.state import Decision, SessionEnd, SessionFacts

@@ -39,7 +39,6 @@ from actors.reporting.json_log import named_in_log
 from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.session.backlog import Backlog
 from actors.session.closing import when_set_has_ended
-from actors.session.handler_threads import HandlerThreads
 from actors.session.in_flight import InFlight
 from actors.session.lease_keeper import LeaseKeeper, margin
 from actors.session.outcomes import Handled, Outcomes, describe, fields_of
@@ -48,7 +47,7 @@ from actors.session.pre_settlement import PreSettlement
 from actors.session.raised import RAISED, Raised
 from actors.session.settler import Settler
 from actors.session.task_context import AFTER_CALL, TaskContext
-from actors.session.thread_calls import THREAD_CALLS, UNINTERRUPTIBLE, ThreadCalls
+from actors.session.thread_calls import THREAD_CALLS, UNINTERRUPTIBLE, HandlerThreads, ThreadCalls
 from actors.subscription import AnySubscription, OfJob, Subscription
 from actors.supervision.admission import Admission
 from actors.supervision.breaker import BreakerMember

@@ -17,8 +17,7 @@ import trio
 from actors.reporting.recorder import LedgerRecorder
 from actors.subscription import AnySubscription, BatchSubscription, OfJob, limiting_of
 from actors.supervision.drain import Drain
-from actors.supervision.missed_turns import MissedTurns
-from actors.supervision.share import Demand, Share
+from actors.supervision.share import Demand, MissedTurns, Share
 from links.abc import Received, log, log_fields
 from settlement.limits import Limit
 from settlement.shares import Wish

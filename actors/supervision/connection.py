@@ -15,9 +15,8 @@ import trio
 
 from actors.events import EventDispatcher
 from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
-from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.startup import StartUp
-from actors.supervision.supervisor import Supervisor, unless_broken
+from actors.supervision.supervisor import RestartLimits, Supervisor, unless_broken
 from links.abc import Broker, require_trio
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from links.runtime import Role, connection_of

@@ -26,7 +26,7 @@ from actors.messages import PendingSettlement, Republish, StepFinished, receive_
 from actors.reporting.recorder import LedgerRecorder
 from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
 from actors.supervision.publishing import PUBLISH_FAILED, Publishers
-from actors.supervision.restart_policy import MAX_BACKOFF, backoff
+from actors.supervision.supervisor import MAX_BACKOFF, backoff
 from links.abc import log, log_fields
 from settlement.delivery import name_of
 from settlement.plans import Publish, Step, Wait

@@ -17,7 +17,7 @@ import trio
 from actors.reporting.recorder import LedgerRecorder
 from actors.subscription import AnySubscription, Subscription
 from actors.supervision.publishing import PUBLISH_FAILED, SLOW, Publishers
-from actors.supervision.restart_policy import backoff
+from actors.supervision.supervisor import backoff
 from links.abc import Source
 from links.runtime import connection_of
 from settlement.delivery import Delivery, name_of

@@ -1,11 +1,16 @@
 """The asyncio loop that gRPC runs on, shared by all brokers of a `trio.run`.
 
-gRPC has one poller per process, so two loops that use it disturb each other. Runtimes start and stop independently,
-so the shared loop cannot live in one of their nurseries: the first user opens it and the last waits for it to close.
+gRPC has one poller per process, so two loops that use it disturb each other. Runtimes start and stop independently, so
+the shared loop cannot live in one of their nurseries: the first user opens it and the last waits for it to close.
 
 trio-asyncio runs the loop in trio's thread. Where trio-asyncio is unavailable, the loop runs in a thread of its own.
 Code that uses the bridge must work either way: it touches gRPC and asyncio objects only from asyncio (`run`,
 `notify_asyncio`), and all other state only from trio (`call_trio`).
+
+Ctrl-C must reach the main task, although no signal handler is installed. trio raises `KeyboardInterrupt` in whatever
+code is running, unless that code is protected. The transport protects its own tasks and entry points with
+`trio.lowlevel.enable_ki_protection`, because an interrupt in their bookkeeping would leave shielded tasks waiting. This
+module covers the code that the transport does not own. Handlers stay interruptible.
 """
 
 from __future__ import annotations
@@ -13,10 +18,14 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import importlib
+import inspect
+import signal
+import sys
+import threading
 import warnings
 from asyncio import SelectorEventLoop  # noqa: ASYNC106 -- a name of this module, so that tests can replace the clock
-from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapping
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, Final, NoReturn, TypeVar, TypeVarTuple
 
 import attrs
@@ -24,9 +33,6 @@ import trio
 
 from links.abc import log
 from links.errors import ConnectionBroken
-from links.pubsub.interrupts import protect_loop, resend_discarded_interrupts
-
-__all__ = ["AsyncioBridge", "open_bridge"]
 
 R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
@@ -37,6 +43,53 @@ _FAILED: Final = (
     "the asyncio loop of links.pubsub has failed; brokers opened by open_runtime() or connected() will reconnect, "
     "and unsettled messages will be redelivered"
 )
+
+
+def protect_loop(loop_class: type) -> None:
+    """Protect the coroutines of trio-asyncio's loop, in which an interrupt would end the loop and strand its callers.
+
+    The loop starts its tasks itself, and they do not inherit protection. trio marks the code; the class is unchanged.
+    """
+    for function in vars(loop_class).values():
+        if inspect.iscoroutinefunction(function):
+            trio.lowlevel.enable_ki_protection(function)
+
+
+class _Hook:
+    """A `sys.unraisablehook` that repeats an interrupt and passes everything else to the previous hook."""
+
+    def __init__(self) -> None:
+        self.previous: Final = sys.unraisablehook
+        self.users = 0
+
+    @trio.lowlevel.enable_ki_protection
+    def __call__(self, unraisable: sys.UnraisableHookArgs) -> None:
+        if self.users and unraisable.exc_type is KeyboardInterrupt:
+            signal.raise_signal(signal.SIGINT)  # this frame is protected, so trio passes it to the main task
+        else:
+            self.previous(unraisable)
+
+
+@contextmanager
+def resend_discarded_interrupts() -> Generator[None, None, None]:
+    """Repeat any interrupt that Python discards during the block. Blocks may overlap in any order.
+
+    Python discards the exceptions of weak reference callbacks. asyncio has such a callback for each task, so for each
+    gRPC call, and the garbage collector runs them in any code, including handlers.
+    """
+    if threading.current_thread() is not threading.main_thread():  # only the main thread is interrupted
+        yield
+        return
+    installed: object = sys.unraisablehook
+    hook = installed if isinstance(installed, _Hook) else _Hook()
+    sys.unraisablehook = hook
+    hook.users += 1
+    try:
+        yield
+    finally:
+        hook.users -= 1
+        if not hook.users and sys.unraisablehook is hook:
+            sys.unraisablehook = hook.previous
 
 
 class AsyncioBridge:

@@ -7,12 +7,21 @@ buffered message, it has its lease renewed, and is unknown to the runtime and it
 A link that has stopped *hands over* each message that has failed in this process, whether it waits or was interrupted.
 It publishes a copy to the wait topic, and acknowledges the original. If the copy is not confirmed in time, it nacks it.
 
-A *suspect* is a message that Pub/Sub has delivered so often that it may be crashing its process. Unless this process
-has already survived it, it is set aside too, until `links.pubsub.suspects` lets it run apart from the other suspects.
-
 For example, message 7 fails, and is settled with `Keep(delay=30, attempt=2)`. After 30 s, `receive` returns it with
 attempt 2, while Pub/Sub still counts one delivery. If an extension shows at 10 s that its lease is lost, the link drops
 it. A redelivery to this process then has attempt 2, after the rest of the delay. Another process starts at 1.
+
+A message that kills its process must not take others to Pub/Sub's delivery limit. A crash adds a delivery to every
+message that the process held, and they return together. A deploy leaves the same trace, so a high count only makes a
+message a *suspect*. `actors.supervision.isolation` does not suit Pub/Sub, because it releases the other messages, and
+each release would count too.
+
+Instead, a process *isolates* its suspects from each other: it handles one at a time and sets the rest aside, while
+other messages are handled as usual. They go in the order of their names, which is reversed with each delivery. Suppose
+that B kills the process. At the 13th delivery the order is A, B, C, so A is acknowledged. At the 14th it is C, B. From
+then on B is the only suspect, until Pub/Sub moves it.
+
+A message is isolated once per process. If its retries were too, the first names could keep the others waiting.
 """
 
 from __future__ import annotations
@@ -21,7 +30,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import attrs
 import trio
@@ -31,7 +40,6 @@ from links.abc import Received, Settlement, Verdict, log, log_fields
 from links.errors import LeaseLost, LinkError, PublishNotAccepted
 from links.pubsub.attempts import Attempts, Record
 from links.pubsub.keeping import KeepingLink
-from links.pubsub.suspects import Suspect, shared_suspect_queue
 from links.pubsub.wait_topic import WaitTopic
 from settlement.attempts import RETRY_HEADER
 from settlement.delivery import Delivery
@@ -47,6 +55,10 @@ from settlement.pubsub_jobs import (
     waiting_copy,
 )
 
+_GATHERING: Final = 1.0
+"""Seconds for which the first crash suspect waits, so that those redelivered with it can be sorted with it."""
+_LONGEST_ISOLATION: Final = 600.0
+"""Seconds after which the next crash suspect starts even if the current one, perhaps paused or stuck, is not done."""
 _REPORT_NO_ROOM_FOR: Final = 5.0
 """Seconds for which health goes on reporting that retries fill the buffer, since they keep leaving and returning."""
 _REPORT_SUSPECTS_AFTER: Final = 10.0
@@ -61,6 +73,76 @@ _SUSPECTS_WAIT: Final = (
     "some messages were delivered so often that one of them may be killing its process, so they are handled one at "
     "a time; other messages are handled as usual"
 )
+
+
+class Suspect(NamedTuple):
+    """A message that may be crashing its process, or all such messages of an ordering key, which are one suspect.
+
+    Attributes:
+        source: The name of the subscription.
+        name: The message ID or the key.
+        link: Tells apart the links that one process has to the subscription.
+        is_key: Whether `name` is a key.
+    """
+
+    source: str
+    name: str
+    link: int
+    is_key: bool = False
+
+
+class SuspectQueue:
+    """Lets the crash suspects of all jobs in one process run one at a time. Callers pass the current time."""
+
+    def __init__(self) -> None:
+        self.current: Suspect | None = None
+        """The only crash suspect that may be handled now, if any."""
+        self._waiting: dict[Suspect, Callable[[], None]] = {}
+        self._next_start = math.inf
+        self._gathering = False
+        self._most_deliveries = 0
+        """The highest delivery count of the suspects that arrived together. If it is odd, low names go first."""
+
+    def join(self, suspect: Suspect, deliveries: int, start: Callable[[], None], now: float) -> None:
+        """Queue a crash suspect. `start` is called when it may be handled."""
+        if self.current is None and not self._waiting:
+            self._gathering = True
+            self._most_deliveries = 0
+            self._next_start = now + _GATHERING
+        if self._gathering:
+            self._most_deliveries = max(self._most_deliveries, deliveries)
+        self._waiting[suspect] = start
+
+    def leave(self, suspect: Suspect, now: float) -> None:
+        """Remove a crash suspect. If it is the current one, start the next."""
+        self._waiting.pop(suspect, None)
+        if suspect == self.current:
+            self.current = None
+            self._next_start = now
+            self.advance(now)
+
+    def advance(self, now: float) -> None:
+        """Start the next crash suspect if it is due. Call this about every second."""
+        if not self._waiting or now < self._next_start:
+            return
+        if self._most_deliveries % 2:
+            self.current = min(self._waiting)
+        else:
+            self.current = max(self._waiting)
+        self._gathering = False
+        self._next_start = now + _LONGEST_ISOLATION
+        start = self._waiting.pop(self.current)
+        start()
+
+
+_QUEUE = trio.lowlevel.RunVar[SuspectQueue]("pubsub suspects")
+
+
+def shared_suspect_queue() -> SuspectQueue:
+    """Return the queue of crash suspects that all links of the current `trio.run` share."""
+    queue = _QUEUE.get(SuspectQueue())
+    _QUEUE.set(queue)
+    return queue
 
 
 class JobLink(KeepingLink):

@@ -25,9 +25,8 @@ from links.sql.admin.tested import TestedTables
 from links.sql.connections.credentials import fetch_password
 from links.sql.connections.shared import Connections
 from links.sql.consuming.polling import AUTOMATIC
-from links.sql.database import Database
+from links.sql.database import Database, DjangoDatabase
 from links.sql.dialect import Dialect
-from links.sql.django_database import DjangoDatabase
 from links.sql.django_tests import is_configured, remember_names
 from links.sql.inbox_table import InboxTable
 from links.sql.jobs import choose_table, dead_letter_group

@@ -23,13 +23,15 @@ from links.sql.consuming.outages import wait_until
 from links.sql.consuming.polling import PollSchedule
 from links.sql.consuming.store import QueueStore
 from links.sql.dialect import Dialect
-from links.sql.django_database import DjangoDatabase
+from links.sql.django_settings import Translation, Untranslatable, translate
+from links.sql.django_tests import are_running, check_access
 from links.sql.model.lock_waits import LockWaits
 from links.sql.model.operation import Lane, Operation
 from links.sql.model.session import Disconnected, Result, Session, SessionError, is_contention, is_transient
 from links.sql.model.timing import TIMING, backoff, jitter
 from links.sql.schemas.prepared import retrying
 from links.sql.table import Table
+from links.sql.urls import dialect_for
 from links.sql.writing.long_waits import LongWaits
 from links.sql.writing.publish import TableWriter
 from settlement.sql import Lease
@@ -46,6 +48,62 @@ Identity: TypeAlias = tuple["Database", str, str | None]
 
 _FIRST_PAUSE: Final = 0.05
 """The seconds to wait after the first failure to begin a transaction. Later waits are longer."""
+
+
+def _reason(error: Exception) -> str:
+    """Describe a failure to read the settings. The project's own errors are not quoted: they may show a password."""
+    if isinstance(error, Untranslatable | ImportError) or type(error).__module__ == "django.core.exceptions":
+        return str(error)
+    return f"reading its settings raised {type(error).__name__}; check DATABASES, for example with manage.py dbshell"
+
+
+class DjangoDatabase:
+    """An entry of `DATABASES`. `build` makes a dialect from a URL, and takes the broker's options as overrides."""
+
+    def __init__(self, alias: str, build: Callable[..., Dialect]) -> None:
+        self._alias = alias
+        self._build = build
+        self._latest: tuple[object, Dialect] | None = None
+        """What the latest dialect was built from, and that dialect."""
+
+    def unread(self) -> Dialect:
+        """Return a dialect with which jobs can be declared before Django has its settings. It never connects."""
+        return self._refusing("its settings have not been read yet")
+
+    def dialect(self, *, to_connect: bool) -> Dialect:
+        """Read the settings, and return their dialect. If they cannot be used, return one that refuses to connect."""
+        try:
+            translation = translate(self._alias)
+            if to_connect:
+                check_access(self._alias)
+        except Exception as error:  # noqa: BLE001 -- reading the settings runs the project's code
+            return self._refusing(_reason(error))
+        try:
+            return self._dialect_of(translation)
+        except (ValueError, ImportError) as error:
+            return self._refusing(f"its settings and the broker's options were refused: {error}")
+
+    def _dialect_of(self, translation: Translation) -> Dialect:
+        in_tests = are_running()
+        source = (translation, bool(translation.password), in_tests)
+        if self._latest is None or self._latest[0] != source:
+            overrides: dict[str, Any] = {"direct_url": None} if in_tests else {}  # That names the real database.
+            dialect = self._build(translation.url, self._password if translation.password else None, **overrides)
+            if translation.role is not None:
+                dialect.require_role(translation.role)
+            self._latest = (source, dialect)
+        return self._latest[1]
+
+    def _password(self) -> str:
+        """Return the current password. Some backends make a short-lived token for each connection."""
+        return translate(self._alias).password
+
+    def _refusing(self, reason: str) -> Dialect:
+        dialect = dialect_for("sqlite:///unused")  # This is the only dialect that needs no driver.
+        dialect.name = f"Django's database {self._alias!r}"
+        dialect.location = object()
+        dialect.refusal = f"{dialect.name} cannot be used, so nothing was read or written: {reason}"
+        return dialect
 
 
 class Consumer:

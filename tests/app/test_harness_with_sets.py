@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow
 )
 def broker(request, tmp_path, monkeypatch):
     """The test's broker. On a database, only `finished` wakes closing jobs, because the runtime would be too late."""
-    monkeypatch.setattr("actors.supervision.set_waker.SetWaker.run", lambda _: trio.sleep_forever())  # noqa: ASYNC105 -- its caller awaits it
+    monkeypatch.setattr("actors.session.closing.SetWaker.run", lambda _: trio.sleep_forever())  # noqa: ASYNC105 -- its caller awaits it
     return MemoryBroker() if request.param == "memory" else SqlBroker(tmp_path / "test.db", poll_interval=HOUR)
 
 

@@ -13,7 +13,7 @@ import actors.session.in_flight
 from actors.session.capacity import Capacity
 from actors.session.dead_letter_publisher import DeadLetterPublisher
 from actors.session.in_flight import InFlight
-from actors.session.settlement_retrier import SettlementRetrier
+from actors.session.settler import SettlementRetrier
 from settlement.ledger import FinalStatus
 from tests.faults.runner import run_scenario
 from tests.faults.scenario import draw

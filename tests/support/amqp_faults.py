@@ -13,7 +13,7 @@ import trio
 import actors.supervision.supervisor
 from actors import Runtime
 from actors.events import Attached, Disconnected, Event, Recorded
-from actors.supervision.restart_policy import RestartPolicy
+from actors.supervision.supervisor import RestartPolicy
 from links.amqp.broker import AmqpBroker
 from settlement import Delivery
 from settlement.ledger import Ended, FinalStatus, Took

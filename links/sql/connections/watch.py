@@ -1,14 +1,14 @@
 """Watch all of a broker's connections to a server, whatever they are used for.
 
-After a failover or a network fault, a connection can stay open and never reply. A plain timeout cannot tell that from
-a slow statement, which must be left to finish.
+After a failover or a network fault, a connection can stay open and never reply. A plain timeout cannot tell that from a
+slow statement, which must be left to finish.
 
 An idle connection gets a heartbeat, so every connection is soon either answered or waiting for a reply. When a reply is
-overdue, the watch asks the server on a new connection what the session is doing, and `links.sql.connections.silence`
-decides. A dead connection is closed, so that its user gets the error of a lost connection. Its session is ended on the
-server too, at once or when the server can be reached again, because it may hold locks. So is the session of a
-connection that the network has closed, perhaps only on our side. A session that was closed in good order is never
-ended, because a pooler may have given it to another client.
+overdue, the watch asks the server on a new connection what the session is doing, and `is_dead` decides. A dead
+connection is closed, so that its user gets the error of a lost connection. Its session is ended on the server too, at
+once or when the server can be reached again, because it may hold locks. So is the session of a connection that the
+network has closed, perhaps only on our side. A session that was closed in good order is never ended, because a pooler
+may have given it to another client.
 
 A reply is overdue after 2 s of silence, or after 10 s if the connection is *costly to close*, for example because it
 holds a handler's transaction. A task adds up the silence in small steps, so that a blocked event loop does not look
@@ -45,11 +45,12 @@ import trio
 from links.abc import log
 from links.errors import ConnectionBroken, LinkError
 from links.sql.connections.runner import Runner, connect
-from links.sql.connections.silence import Wait, allowed_silence, is_dead
 from links.sql.model.probe import Activity
 from links.sql.model.session import Session, SessionError, StatementFailed
 from links.sql.model.timing import TIMING
 
+_SLOWEST_LINK: Final = 10_000
+"""The slowest transfer rate, in bytes per second, at which a request is assumed to reach the server."""
 _TCP_INFO: Final = struct.Struct("120xQQ")
 """`tcpi_bytes_acked` and `tcpi_bytes_received` of Linux's `struct tcp_info`. Keepalive probes change neither."""
 _MAX_ABANDONED: Final = 1000
@@ -58,6 +59,51 @@ _CHECKS_PER_INTERVAL: Final = 8
 """How often the connections are checked within one heartbeat interval, or within the allowed silence."""
 _TRANSIT_WAITS: Final = 3
 """How many times the watch sleeps for `TIMING.reply_in_transit` before it closes a connection that seems dead."""
+
+
+class Wait(NamedTuple):
+    """A connection's wait for a reply.
+
+    Attributes:
+        seconds: For how long nothing has been transferred, and the server has not been seen working.
+        heartbeat: Whether the reply to a heartbeat is missing, which the server never has to work on.
+        costly_to_close: Whether closing it would cost a handler's work, or a large transfer may be held in a
+            proxy's buffers.
+        others_answered: Whether an older connection to the database has had a reply since, which rules out a failover.
+        sent: At least as many bytes as the request has, if that is known. A proxy may still be passing them on.
+    """
+
+    seconds: float
+    heartbeat: bool
+    costly_to_close: bool
+    others_answered: bool
+    sent: int
+
+
+def allowed_silence(*, costly_to_close: bool) -> float:
+    """Return the seconds of silence after which the server is asked."""
+    return max(TIMING.costly_silence, TIMING.silence) if costly_to_close else TIMING.silence
+
+
+def is_dead(wait: Wait, activity: Activity) -> bool:
+    """Return whether to close a connection, given what the server says of its session."""
+    allowed = allowed_silence(costly_to_close=wait.costly_to_close)
+    if wait.seconds < allowed:
+        return False
+    if wait.heartbeat:
+        return wait.seconds >= TIMING.unanswered or activity in (Activity.IDLE, Activity.ELSEWHERE)
+    if activity in (Activity.WORKING, Activity.WAITING):
+        return False
+    if activity is Activity.IDLE:
+        if not wait.others_answered:
+            return True
+        time_in_transit = wait.sent / _SLOWEST_LINK
+        return wait.seconds >= allowed + time_in_transit
+    if activity is Activity.ELSEWHERE and not wait.costly_to_close:
+        return True
+    if wait.others_answered:
+        return wait.seconds >= (TIMING.longest_statement if wait.costly_to_close else TIMING.statement)
+    return wait.seconds >= TIMING.unanswered
 
 
 class _Traffic(NamedTuple):

@@ -54,8 +54,7 @@ from links.sql.consuming.set_aside import Step
 from links.sql.consuming.settle_deadline import SettleDeadline
 from links.sql.locks.holder import CONNECTION_CLOSED, LockHolder
 from links.sql.locks.progress import DeadLetterRefused
-from links.sql.locks.requests import Request
-from links.sql.locks.slot import Slot
+from links.sql.locks.slot import Request, Slot
 from links.sql.model.codec import ClaimedRow, UnreadableHeaders, any_large
 from links.sql.model.session import caused_by
 from links.sql.model.timing import TIMING

@@ -9,7 +9,7 @@ import trio.testing
 from actors import Subscription, open_runtime
 from actors.events import Degraded, Event, EventDispatcher, Recovered
 from actors.reporting.recorder import LedgerRecorder
-from actors.supervision.restart_policy import GiveUp, Restart, RestartPolicy
+from actors.supervision.supervisor import GiveUp, Restart, RestartPolicy
 from links.memory import MemoryBroker
 from settlement import Delivery, Policy
 from tests.actors.doubles import Clock, answers, ledger_counts

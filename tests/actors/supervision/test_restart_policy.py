@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.supervision.restart_policy import Decision, GiveUp, Restart, RestartPolicy, backoff
+from actors.supervision.supervisor import Decision, GiveUp, Restart, RestartPolicy, backoff
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from links.sql.connections.silence import Wait, is_dead
+from links.sql.connections.watch import Wait, is_dead
 from links.sql.model.probe import Activity
 
 pytestmark = pytest.mark.sqlite  # it belongs to links.sql, and needs no server

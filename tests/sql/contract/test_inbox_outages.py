@@ -149,7 +149,7 @@ async def test_a_silent_database_stops_the_runtime_even_with_a_short_time_limit(
 ) -> None:
     for name in ("silence", "unanswered", "reconnect"):
         monkeypatch.setattr(TIMING, name, 0.5)
-    monkeypatch.setattr("actors.supervision.restart_policy.SHORTEST_ATTEMPT", 5.0)
+    monkeypatch.setattr("actors.supervision.supervisor.SHORTEST_ATTEMPT", 5.0)
     async with shop.behind_proxy() as (network, broker):
         with pytest.RaisesGroup(LinkGaveUp):
             async with open_runtime(shop.subscription(shop.tracked(broker=broker), within=1.0), outage_timeout=5):

@@ -15,8 +15,7 @@ from links.runtime import with_key_limit
 from links.sql import SqlBroker
 from links.sql.connections.submissions import Call, Submission
 from links.sql.consuming.claims import ClaimRequest
-from links.sql.leases.fair_claims import FairClaim
-from links.sql.leases.fair_turns import FairTurns
+from links.sql.leases.fair_claims import FairClaim, FairTurns
 from links.sql.leases.key_turns import KeyTurns
 from links.sql.leases.link import LeaseLink
 from links.sql.model.key_statements import KeyStatements

@@ -14,7 +14,7 @@ from actors import BatchSubscription, Subscription, open_runtime
 from links.errors import LinkRefused, PublishNotAccepted
 from links.sql import Lease, SqlBroker, Table, insert, replace, transaction
 from links.sql.leases.key_turns import KeyTurns
-from links.sql.leases.ordered_turns import OrderedTurns
+from links.sql.leases.ordered_claims import OrderedTurns
 from links.sql.model.key_statements import KeyStatements
 from links.sql.model.timing import TIMING
 from settlement import Ack, DeadLetter, Drop, OutgoingMessage, Policy, Retry, RetryAfter
