@@ -5,14 +5,14 @@ dead-letter publisher. docs/architecture.md shows how they fit together.
 """
 
 from actors.app.app import App
+from actors.calling.in_thread import in_thread
 from actors.errors import HandlerFailed, LinkGaveUp, ObserverFailed
 from actors.reporting.health import Health, Problem, Statistics
 from actors.runtime import Instrument, Runtime, open_runtime
-from actors.schedule import Schedule
+from actors.schedules.schedule import Schedule
 from actors.state import SubscriptionState
 from actors.subscription import BatchSubscription, Subscription
 from actors.supervision.connection import connected
-from actors.threads import in_thread
 from actors.typed_json import from_json, to_json
 from links.job import Job
 from settlement.limits import Limit

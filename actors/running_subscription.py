@@ -14,17 +14,23 @@ from typing import Final
 
 import trio
 
+from actors.admission.breaker import BreakerMember
+from actors.admission.isolation import Isolation
+from actors.admission.limits import Admission
+from actors.admission.throttle import Throttle
+from actors.delivery.batch_worker import BatchWorker
+from actors.delivery.delay_timer import DelayTimer
+from actors.delivery.link_actor import LinkActor
+from actors.delivery.publishing import Publishers
+from actors.delivery.services import Services
+from actors.delivery.stragglers import Stragglers
+from actors.delivery.worker import Worker
 from actors.errors import LinkGaveUp
 from actors.events import EventDispatcher, StateChanged
 from actors.reporting.blocking import BlockingWatch
 from actors.reporting.handler_problems import HandlerProblems
 from actors.reporting.health import RunningCall, Statistics
 from actors.reporting.recorder import LedgerRecorder
-from actors.session.batch_worker import BatchWorker
-from actors.session.link_actor import LinkActor
-from actors.session.services import Services
-from actors.session.stragglers import Stragglers
-from actors.session.worker import Worker
 from actors.state import (
     TRANSITIONS,
     Cause,
@@ -38,17 +44,11 @@ from actors.state import (
     state_after,
 )
 from actors.subscription import AnySubscription, BatchSubscription, OfJob
-from actors.supervision.admission import Admission
-from actors.supervision.breaker import BreakerMember
-from actors.supervision.delay_timer import DelayTimer
 from actors.supervision.drain import Drain
-from actors.supervision.isolation import Isolation
-from actors.supervision.publishing import Publishers
 from actors.supervision.startup import StartUp
 from actors.supervision.supervisor import RestartLimits, Supervisor, unless_broken
-from actors.supervision.throttle import Throttle
 from links.abc import Broker, ConnectionState, Publisher, in_background, log, log_fields
-from links.background import if_slow
+from links.base.background import if_slow
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from links.runtime import LINK, PROBLEMS, connection_of, resources_of
 from settlement.ledger import Ledger

@@ -15,24 +15,24 @@ from typing import Any, TypeVar, cast
 
 import trio
 
+from actors.admission.pauses import PauseFollower, PauseTable
+from actors.admission.share_keeper import StoreCheck, keepers_of
+from actors.calling.event_loops import RUN_IN_ASYNCIO, needs_asyncio
+from actors.calling.middleware import with_middleware
+from actors.delivery.stored_delay_relay import StoredDelayRelay, is_optional_relay, relay_subscriptions
 from actors.errors import LinkGaveUp
-from actors.event_loops import RUN_IN_ASYNCIO, needs_asyncio
 from actors.events import DrainStarted, EventDispatcher, Observer
-from actors.middleware import with_middleware
 from actors.reporting.blocking import BlockingWatch
 from actors.reporting.health import Health, Problem, RunningCall, Statistics
 from actors.reporting.waiting import wait_for, wait_until
 from actors.running_subscription import RunningSubscription
-from actors.schedule import Schedule
-from actors.session.closing import wakers_of
+from actors.schedules.schedule import Schedule
+from actors.schedules.scheduler import RunningSchedule, Scheduler, schedulers_of, warn_of_doubtful_times
+from actors.sets import wakers_of
 from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, OfJob, Subscription, limiting_of
 from actors.supervision.connection import Connection
 from actors.supervision.drain import Drain
-from actors.supervision.pause_follower import PauseFollower, PauseTable
-from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_of, warn_of_doubtful_times
-from actors.supervision.share_keeper import StoreCheck, keepers_of
 from actors.supervision.startup import StartUp
-from actors.supervision.stored_delay_relay import StoredDelayRelay, is_optional_relay, relay_subscriptions
 from actors.supervision.supervisor import RestartLimits, Supervisor
 from links.abc import Broker, ConnectionState, Publisher, log, require_trio
 from links.errors import LinkError

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeVar
 
-from actors.app.in_memory import AppTest, BlockingAppTest
-from actors.crash.run import CrashPoint
-from actors.crash.search import crash_points
+from actors.app.testing.crash.run import CrashPoint
+from actors.app.testing.crash.search import crash_points
+from actors.app.testing.tested_app import AppTest, BlockingAppTest
 from actors.subscription import check_handler
 from settlement.delivery import NO_HEADERS, Delivery
 from settlement.outcomes import Ack, Outcome, is_outcome, no_outcome

@@ -34,12 +34,12 @@ from typing import Any, Generic, NoReturn, TypeAlias, TypeVar
 import attrs
 import trio
 
-from links.background import in_background
+from links.base.background import in_background
+from links.base.logs import log, log_fields
+from links.base.publishing import Confirmation, publish_in_rounds
+from links.base.replacing import check_not_replaced
+from links.base.sharing import ConnectionState, SharedConnection
 from links.errors import NotConnected, RolledBack, SettlementError
-from links.logs import log, log_fields
-from links.publishing import Confirmation, publish_in_rounds
-from links.replacing import check_not_replaced
-from links.sharing import ConnectionState, SharedConnection
 from settlement.attempts import REPLAY_HEADER, RETRY_HEADER
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, publishable
 from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, WORKER_HEADER, FailureRecord

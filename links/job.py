@@ -211,7 +211,7 @@ class Job(Generic[T]):
         Returns:
             The queue table, as a `sqlalchemy.Table`.
         """
-        from links.sql.jobs import place_of  # noqa: PLC0415 -- a job on another broker never needs SQL
+        from links.sql.tables.jobs import place_of  # noqa: PLC0415 -- a job on another broker never needs SQL
 
         table, _ = place_of(self)
         return table.to_sqlalchemy(metadata)

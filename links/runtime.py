@@ -9,19 +9,19 @@ from functools import partial, wraps
 from typing import Any, Final, Protocol, TypeVar, cast
 
 from links.abc import Broker, Link, Received, Source
-from links.cleanup import CleanupLimit as CleanupLimit  # noqa: PLC0414 -- for the runtime and the transports
-from links.cleanup import cleaning_up as cleaning_up  # noqa: PLC0414 -- the same
+from links.base.cleanup import CleanupLimit as CleanupLimit  # noqa: PLC0414 -- for the runtime and the transports
+from links.base.cleanup import cleaning_up as cleaning_up  # noqa: PLC0414 -- the same
+from links.base.replacing import Replacement as Replacement  # noqa: PLC0414 -- for the runtime
+from links.base.replacing import check_not_in_memory as check_not_in_memory  # noqa: PLC0414 -- for the transports
+from links.base.replacing import check_not_replaced as check_not_replaced  # noqa: PLC0414 -- for the transports
+from links.base.replacing import redirected as redirected  # noqa: PLC0414 -- for the transports
+from links.base.sharing import Role as Role  # noqa: PLC0414 -- for the runtime
+from links.base.sharing import SharedConnection
 from links.either_loop import SHARED_RUN as SHARED_RUN  # noqa: PLC0414 -- for the runtime
 from links.either_loop import call_under_trio as call_under_trio  # noqa: PLC0414 -- for the runtime
 from links.either_loop import current_loop as current_loop  # noqa: PLC0414 -- for the runtime
 from links.either_loop import on_either_loop as on_either_loop  # noqa: PLC0414 -- for the runtime
 from links.limit_store import LimitStore, LimitTables
-from links.replacing import Replacement as Replacement  # noqa: PLC0414 -- for the runtime
-from links.replacing import check_not_in_memory as check_not_in_memory  # noqa: PLC0414 -- for the transports
-from links.replacing import check_not_replaced as check_not_replaced  # noqa: PLC0414 -- for the transports
-from links.replacing import redirected as redirected  # noqa: PLC0414 -- for the transports
-from links.sharing import Role as Role  # noqa: PLC0414 -- for the runtime
-from links.sharing import SharedConnection
 from settlement.delivery import Delivery
 from settlement.failures import FailureRecord
 from settlement.limits import Limit

@@ -32,7 +32,7 @@ from itertools import chain
 from operator import attrgetter, itemgetter
 from typing import Any, Final, TypeAlias, TypeVar, cast, overload
 
-from links.extras import missing_extra
+from links.base.extras import missing_extra
 
 __all__ = ["from_json", "to_json"]
 

@@ -5,7 +5,7 @@ lacks two roles, it counts none. Its count therefore cannot be a job's retry lim
 
 * The workers count *attempts*, which only failures use. At `max_attempts` the worker publishes the dead letter.
 * Pub/Sub counts *deliveries*. Its *delivery limit* is `max_attempts` plus 20, but at most 100. It ends a message that
-  kills every process. `links.pubsub.job_link` keeps such a message from taking others with it.
+  kills every process. `links.pubsub.jobs.link` keeps such a message from taking others with it.
 
 A retry of up to a minute sends nothing to Pub/Sub. The link *keeps* the message leased, and hands it out as a new
 delivery after the delay. For a longer one, a copy with the due time and the attempt is published to the job's *wait

@@ -14,32 +14,32 @@ from tests.support.source_code import PATHS, for_each, imports_and_docstrings, n
 pytestmark = pytest.mark.slow
 
 SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors", "links.job", "links.runtime", "links.waiting"}
-SHARED |= {"links.background", "links.key_use", "links.limit_store", "links.set_store"}
+SHARED |= {"links.base.background", "links.key_use", "links.limit_store", "links.set_store"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "actors.portal.asyncio_portal": SHARED | {"actors", "asyncio"},
-    "actors.portal.handler_tasks": SHARED | {"actors", "asyncio"},
+    "actors.calling.asyncio_tasks": SHARED | {"actors", "asyncio"},
     "actors.app.app": SHARED | {"actors", "links.memory.MemoryBroker"},
-    "actors.cron": {"links.extras", "cronsim"},
+    "actors.schedules.cron": {"links.base.extras", "cronsim"},
     "actors.typed_json": {"links.typed_json"},
-    "links.typed_json": {"links.extras", "msgspec"},
+    "links.typed_json": {"links.base.extras", "msgspec"},
     "links.runtime": {
         "settlement",
         "links.abc",
-        "links.cleanup",
-        "links.sharing",
+        "links.base.cleanup",
+        "links.base.sharing",
         "links.either_loop",
         "links.key_use",
         "links.limit_store",
-        "links.replacing",
+        "links.base.replacing",
     },
     "links.either_loop": {"trio", "links.abc", "links.errors"},
-    "links.replacing": {"attrs"},
+    "links.base.replacing": {"attrs"},
     "links.key_use": {"settlement"},
     "links.due_times": {"settlement", "links.abc"},
     "links.limit_store": {"trio", "settlement", "links.abc"},
     "links.set_store": {"attrs", "settlement", "links.abc"},
     "links.waiting": {"attrs", "settlement"},
-    "links.job": {"settlement", "links.typed_json", "links.abc", "links.sql.jobs.place_of"},
+    "links.job": {"settlement", "links.typed_json", "links.abc", "links.sql.tables.jobs.place_of"},
     "links.testing.pytest_plugin": {
         "pytest",
         "psycopg",
@@ -50,34 +50,43 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
         "links.sql",
         "links.testing.repeating",
     },
-    "links.testing.repeating": {"attrs", "pytest", "_pytest.runner.runtestprotocol", "actors.crash"},
+    "links.testing.repeating": {"attrs", "pytest", "_pytest.runner.runtestprotocol", "actors.app.testing.crash"},
     "settlement": {"attrs"},
-    "actors.monitoring": SHARED | {"actors", "links.extras", "prometheus_client", "opentelemetry", "h11"},
-    "actors.cli": SHARED | {"actors", "links.extras", "click", "rich"},
+    "actors.monitoring": SHARED | {"actors", "links.base.extras", "prometheus_client", "opentelemetry", "h11"},
+    "actors.cli": SHARED | {"actors", "links.base.extras", "click", "rich"},
     "actors": SHARED,
     "links.abc": {
         "trio",
         "attrs",
         "settlement",
-        "links.publishing",
-        "links.replacing",
+        "links.base.publishing",
+        "links.base.replacing",
         "links.errors",
-        "links.background",
-        "links.logs",
-        "links.sharing",
+        "links.base.background",
+        "links.base.logs",
+        "links.base.sharing",
     },
-    "links.sharing": {"trio", "attrs", "settlement", "links.errors", "links.cleanup", "links.logs", "links.background"},
-    "links.publishing": {"trio", "settlement", "links.errors"},
-    "links.cleanup": {"trio"},
-    "links.logs": {"settlement"},
-    "links.background": {"trio", "settlement"},
+    "links.base.sharing": {
+        "trio",
+        "attrs",
+        "settlement",
+        "links.errors",
+        "links.base.cleanup",
+        "links.base.logs",
+        "links.base.background",
+    },
+    "links.base.publishing": {"trio", "settlement", "links.errors"},
+    "links.base.cleanup": {"trio"},
+    "links.base.logs": {"settlement"},
+    "links.base.background": {"trio", "settlement"},
     "links.errors": {"attrs", "settlement"},
-    "links.extras": set(),
-    "links.urls": set(),
+    "links.base.extras": set(),
+    "links.base.urls": set(),
     "links.memory": SHARED,
-    "links.sql": SHARED | {"links.extras", "links.urls", "psycopg", "pymysql"},
-    "links.amqp": SHARED | {"links.due_times", "links.publishing", "links.extras", "links.urls", "cproton", "proton"},
-    "links.pubsub": SHARED | {"links.due_times", "links.extras", "asyncio", "trio_asyncio", "grpc", "google"},
+    "links.sql": SHARED | {"links.base.extras", "links.base.urls", "psycopg", "pymysql"},
+    "links.amqp": SHARED
+    | {"links.due_times", "links.base.publishing", "links.base.extras", "links.base.urls", "cproton", "proton"},
+    "links.pubsub": SHARED | {"links.due_times", "links.base.extras", "asyncio", "trio_asyncio", "grpc", "google"},
     "links.testing": SHARED | {"actors", "pytest"},
     "links": set(),  # links/__init__.py itself: importing one transport must not bring in another
 }
@@ -204,7 +213,7 @@ def test_one_function_of_the_runtime_asks_a_source_for_a_plan() -> None:
         if within(name_of(path), "actors")
         for _ in re.findall(r"source\.decide\b", path.read_text())
     ]
-    assert sorted(callers) == ["actors.admin.link_browser", "actors.session.outcomes"]
+    assert sorted(callers) == ["actors.admin.link_browser", "actors.delivery.outcomes"]
 
 
 DRIVERS = {"links.sql.sqlite": "sqlite3", "links.sql.postgres": "psycopg", "links.sql.mysql": "pymysql"}

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from links import extras
+from links.base import extras
 from links.sql import SqlBroker
 
 ROOT = Path(__file__).parents[1]

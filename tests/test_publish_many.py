@@ -32,7 +32,7 @@ def unconfirmed(sent, error):
 
 @pytest.fixture
 def small_rounds(monkeypatch):
-    monkeypatch.setattr("links.publishing._ROUND_MESSAGES", 5)
+    monkeypatch.setattr("links.base.publishing._ROUND_MESSAGES", 5)
 
 
 @pytest.mark.slow
@@ -95,7 +95,7 @@ async def pubsub_publisher(monkeypatch, fault):
 @pytest.mark.pubsub
 @pytest.mark.servers
 async def test_a_lost_response_stops_its_key_and_leaves_the_outcome_in_doubt(monkeypatch):
-    monkeypatch.setattr("links.pubsub.sender._MAX_BATCH_MESSAGES", 2)
+    monkeypatch.setattr("links.pubsub.connections.sender._MAX_BATCH_MESSAGES", 2)
     sent = messages(12, "ab")
 
     async def lose_ids(request, call):

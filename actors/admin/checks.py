@@ -11,12 +11,12 @@ from typing import Final, Literal, Protocol, runtime_checkable
 import attrs
 
 from actors.admin.queues import CLOSE_TIMEOUT, reaching, responding
-from actors.admin.ticks import tick_queues, waiting_ticks
+from actors.delivery.stored_delay_relay import relay_subscriptions
 from actors.running_subscription import warn_of_default_drop
-from actors.schedule import Schedule, tick_key
+from actors.schedules.schedule import Schedule, tick_key
+from actors.schedules.scheduler import RunningSchedule, Scheduler, schedulers_of, warn_of_doubtful_times
+from actors.schedules.ticks import tick_queues, waiting_ticks
 from actors.subscription import AnySubscription, BatchSubscription, in_flight_limit
-from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_of, warn_of_doubtful_times
-from actors.supervision.stored_delay_relay import relay_subscriptions
 from links.abc import Broker, Publisher, SchedulingPublisher, Source, log
 from links.errors import LinkBroken, LinkError, LinkRefused
 from links.runtime import CHECKING, call_under_trio, resources_of, using

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from actors.schedule import Schedule
+from actors.admission.pauses import PauseTable
+from actors.schedules.schedule import Schedule
 from actors.subscription import AnySubscription, limiting_of
-from actors.supervision.pause_follower import PauseTable
 from links.abc import Creation, Publisher, log
 from links.errors import LinkBroken, LinkRefused
 from links.runtime import Resource, check_not_replaced, resources_of

@@ -13,7 +13,7 @@ import attrs
 import trio
 
 from actors.admin.queues import responding
-from actors.supervision.throttle import Throttle
+from actors.admission.throttle import Throttle
 from links.abc import Broker, in_background
 from links.errors import LinkBroken, LinkError, NotApplied
 from settlement.policy import positive

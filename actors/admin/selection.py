@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 
 import attrs
 
-from actors.schedule import ticks_by_name
+from actors.schedules.schedule import ticks_by_name
 from actors.subscription import AnySubscription
 from links.set_store import in_sets
 from links.waiting import EARLIEST_REAL_TIME, JOB_STATES, JobQuery, JobState, WaitingJob

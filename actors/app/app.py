@@ -19,6 +19,7 @@ from datetime import datetime, tzinfo
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar, Unpack, cast, overload
 
+from actors.admission.pauses import PauseTable
 from actors.app.building import (
     DeclaredHandler,
     DeclaredSchedule,
@@ -30,7 +31,6 @@ from actors.app.building import (
 from actors.app.calling import Loop
 from actors.app.choice import Choice
 from actors.app.handlers import check_annotation
-from actors.app.harness import AppParts, Harness
 from actors.app.inventory import Inventory, unhandled_jobs
 from actors.app.job_log import with_job_log
 from actors.app.job_sets import check_one_store, store_of
@@ -38,13 +38,13 @@ from actors.app.limiting import check_together, limits_of
 from actors.app.placement import Placement, PlacementForTest, PlacementInHarness
 from actors.app.service import Service
 from actors.app.signatures import BatchDecorator, Decorator, RuntimeOptions
-from actors.app.unawaited import mark_as_async, must_be_awaited
+from actors.app.testing.harness import AppParts, Harness
+from actors.calling.unawaited import mark_as_async, must_be_awaited
+from actors.delivery.stored_delay_relay import relay_subscriptions
 from actors.reporting.job_output import JobOutput
 from actors.runtime import Instrument, Runtime, follow_pauses, leave_out, unconsumed
-from actors.schedule import Schedule
+from actors.schedules.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, Middleware, Subscription
-from actors.supervision.pause_follower import PauseTable
-from actors.supervision.stored_delay_relay import relay_subscriptions
 from links.abc import Broker, Publisher
 from links.errors import NotConnected
 from links.job import Job, set_roles
@@ -61,7 +61,7 @@ from settlement.sets import check_publish
 
 if TYPE_CHECKING:
     from actors.admin import DeadLetters, Jobs, JobSet
-    from actors.crash.run import CrashPoint
+    from actors.app.testing.crash.run import CrashPoint
 
 S = TypeVar("S")
 T = TypeVar("T")

@@ -14,7 +14,7 @@ from actors.app.handlers import adapted
 from actors.app.limiting import placed_limits
 from actors.app.placement import Placement, check_options
 from actors.app.signatures import HandlerOptions
-from actors.schedule import Schedule
+from actors.schedules.schedule import Schedule
 from actors.subscription import NO_LIMITS, AnySubscription, BatchSubscription, Limiting, OfJob, Subscription
 from links.abc import Broker, SchedulingPublisher
 from links.job import Job, set_roles

@@ -1,6 +1,6 @@
 """Calls an application's function from the runtime: on trio, on the application's asyncio loop, or in a thread.
 
-In all three places, what the function raises becomes an ordinary error; see `actors.exits`.
+In all three places, what the function raises becomes an ordinary error; see `actors.calling.exits`.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from typing import Any, Literal, TypeAlias
 
 import trio
 
-from actors.app.django import await_with_django, call_with_django, close_lost_connections
-from actors.app.unawaited import call_checking_awaits
-from actors.event_loops import NeverBegan, lacks_asyncio, lacks_trio, needing_asyncio, needs_asyncio
-from actors.exits import raise_as_error
+from actors.calling.django import await_with_django, call_with_django, close_lost_connections
+from actors.calling.event_loops import NeverBegan, lacks_asyncio, lacks_trio, needing_asyncio, needs_asyncio
+from actors.calling.exits import raise_as_error
+from actors.calling.raised import note_raised
+from actors.calling.threads import THREAD_CALLS, call_in_own_thread
+from actors.calling.unawaited import call_checking_awaits
 from actors.reporting.calls import keep_context
-from actors.session.raised import note_raised
-from actors.session.thread_calls import THREAD_CALLS, call_in_own_thread
 from actors.subscription import is_async
 from links.runtime import is_trio_function
 from settlement.groups import raise_bare

@@ -13,12 +13,12 @@ from typing import Any, Final
 
 import trio
 
+from actors.delivery.stored_delay_relay import StoredDelayRelay
 from actors.events import Event, Recorded
 from actors.reporting.calls import CALL_REPORT, when_call_ends
 from actors.reporting.job_output import Call, JobOutput, Line
 from actors.runtime import Instrument
 from actors.subscription import AnyHandler, AnySubscription
-from actors.supervision.stored_delay_relay import StoredDelayRelay
 from links.abc import Received
 from settlement.delivery import Delivery
 from settlement.groups import leaves

@@ -8,7 +8,7 @@ from typing import Any, TypeVar, cast
 
 import attrs
 
-from actors.supervision.pause_follower import PauseTable
+from actors.admission.pauses import PauseTable
 from links.abc import Broker, JobQueue, Source
 from links.job import Job, set_roles
 from links.limit_store import LimitStore, LocalLimitStore

@@ -17,11 +17,11 @@ from typing import Any, TypeVar, cast
 import trio
 
 from actors.app.calling import Loop
-from actors.app.unawaited import is_called_by_def_handler
-from actors.event_loops import name_remedy
+from actors.calling.django_guard import guarding_django
+from actors.calling.event_loops import name_remedy
+from actors.calling.unawaited import is_called_by_def_handler
 from actors.reporting.frozen_clock import warn_of_frozen_clock
 from actors.runtime import Runtime, run_during_block, until_cancelled
-from actors.session.django_guard import guarding_django
 from actors.supervision.connection import keep_connected
 from links.abc import Broker, in_background, log
 from links.errors import LinkBroken

@@ -2,7 +2,7 @@
 
 import sys
 
-from links.extras import missing_extra
+from links.base.extras import missing_extra
 
 
 def main() -> None:

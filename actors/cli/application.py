@@ -18,7 +18,7 @@ from actors.app.app import App, inventory_of_app, service_of
 from actors.app.inventory import Inventory
 from actors.cli.terminal import Terminal
 from actors.runtime import Runtime
-from actors.schedule import Schedule
+from actors.schedules.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
 from links.abc import log
 from settlement.callables import sync_call_problem

@@ -11,10 +11,10 @@ import trio
 
 from actors.admin import depth
 from actors.admin.checks import ExtraCheck, check_access, check_all
-from actors.admin.ticks import queue_identity
 from actors.app.inventory import Inventory
 from actors.cli.application import Application, inventory_of, runtime_of, with_application
 from actors.cli.terminal import FAILED, Terminal
+from actors.schedules.ticks import queue_identity
 from links.abc import SchedulingPublisher, log
 
 _NEGLECTED_AFTER: Final = 300.0

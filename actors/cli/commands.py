@@ -8,7 +8,6 @@ import click
 import trio
 
 from actors.admin.queues import reaching, responding
-from actors.admin.ticks import tick_queues, waiting_ticks
 from actors.cli.application import Application, inventory_of, with_application
 from actors.cli.checking import check
 from actors.cli.creating import create
@@ -19,7 +18,8 @@ from actors.cli.publishing import publish
 from actors.cli.serving import run
 from actors.cli.stats import stats
 from actors.cli.terminal import FAILED, Terminal
-from actors.schedule import tick_key
+from actors.schedules.schedule import tick_key
+from actors.schedules.ticks import tick_queues, waiting_ticks
 
 
 def _version() -> str:

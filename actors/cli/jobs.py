@@ -13,7 +13,6 @@ import trio
 
 from actors.admin import Filter, Jobs, JobSet, Report, SetProgress, WaitingJob
 from actors.admin.selection import has_members, has_no_condition
-from actors.admin.ticks import queue_identity, tick_queues
 from actors.cli.application import Application, inventory_of, subscriptions_of, with_application
 from actors.cli.browsing import (
     Action,
@@ -39,6 +38,7 @@ from actors.cli.filters import (
 )
 from actors.cli.summary import worker_of
 from actors.cli.terminal import USAGE, Terminal
+from actors.schedules.ticks import queue_identity, tick_queues
 from actors.subscription import AnySubscription
 from links.errors import LinkError
 from links.set_store import in_sets

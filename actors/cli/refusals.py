@@ -6,11 +6,11 @@ import shlex
 from collections.abc import Hashable
 
 from actors.app.choice import Choice
+from actors.delivery.stored_delay_relay import StoredDelayRelay
 from actors.runtime import Runtime
+from actors.schedules.scheduler import Scheduler
 from actors.subscription import AnySubscription
-from actors.supervision.scheduler import Scheduler
 from actors.supervision.startup import refused_with
-from actors.supervision.stored_delay_relay import StoredDelayRelay
 from links.runtime import resources_of
 from settlement.groups import leaves
 

@@ -25,7 +25,7 @@ from actors.monitoring.status import StatusApp, name_application
 from actors.portal.asyncio_portal import run_asyncio
 from actors.reporting.job_output import JobOutput
 from actors.runtime import Instrument, Runtime, add_instrument, leave_out, uses_asyncio
-from actors.schedule import Schedule
+from actors.schedules.schedule import Schedule
 from actors.subscription import AnySubscription
 
 _ESCALATION: Final = {

@@ -14,12 +14,12 @@ import trio
 
 from actors.admin import DeadLetters, depth
 from actors.admin.queues import reaching, responding
+from actors.admission.pauses import PauseTable
 from actors.app.inventory import Inventory
 from actors.cli.application import Application, inventory_of, with_application
 from actors.cli.terminal import BROKER, Terminal
 from actors.monitoring.limits import LimitReport, limit_reports, read_keys_use
 from actors.subscription import AnySubscription
-from actors.supervision.pause_follower import PauseTable
 from links.abc import Broker, Depth
 from links.errors import LinkError
 from links.key_use import KeysUse

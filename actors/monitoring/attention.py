@@ -9,10 +9,10 @@ from typing import Final, Literal
 
 import attrs
 
+from actors.delivery.progress import OPERATION as PROGRESS
 from actors.monitoring.history import Reading
 from actors.monitoring.sampler import LimitsSample, Sample
 from actors.reporting.health import Problem, RunningCall, Statistics
-from actors.session.progress import OPERATION as PROGRESS
 from links.runtime import LINK
 
 _SHORTEST_PERIOD: Final = 60.0

@@ -13,9 +13,9 @@ import trio
 from actors import Statistics
 from actors.monitoring.sampler import INTERVAL, Sampler, check_interval, monitored
 from actors.runtime import Instrument, Runtime, running_schedules, unconsumed
+from actors.schedules.scheduler import RunningSchedule
 from actors.subscription import AnyHandler, AnySubscription, limiting_of
-from actors.supervision.scheduler import RunningSchedule
-from links.extras import missing_extra
+from links.base.extras import missing_extra
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Duration
 

@@ -18,8 +18,8 @@ from actors.monitoring.sampler import INTERVAL, Sampler, monitored
 from actors.reporting.health import Health, Statistics
 from actors.reporting.process import this_process
 from actors.runtime import longest_calls, running_schedules
+from actors.schedules.scheduler import RunningSchedule
 from actors.subscription import AnySubscription
-from actors.supervision.scheduler import RunningSchedule
 from links.abc import ConnectionState
 from links.runtime import connection_of
 from links.waiting import HasWaitingJobs

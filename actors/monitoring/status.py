@@ -14,7 +14,7 @@ from actors.monitoring.history import History
 from actors.monitoring.sampler import INTERVAL, Sampler, check_interval
 from actors.monitoring.snapshot import STARTING, empty_status_json, health_json, status_json
 from actors.runtime import Instrument, Runtime
-from links.extras import missing_extra
+from links.base.extras import missing_extra
 from settlement.outcomes import Duration
 
 if TYPE_CHECKING:

@@ -16,8 +16,8 @@ from actors.reporting.calls import when_call_ends
 from actors.runtime import Instrument
 from actors.subscription import AnyHandler, AnySubscription, BatchSubscription
 from links.abc import Broker, Publisher, log
+from links.base.extras import missing_extra
 from links.errors import PublishNotAccepted
-from links.extras import missing_extra
 from links.job import Job
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, publishable
 from settlement.groups import leaves

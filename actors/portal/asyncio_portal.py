@@ -13,13 +13,13 @@ from weakref import WeakSet
 
 import trio
 
-from actors.event_loops import RUN_IN_ASYNCIO, needing_asyncio
-from actors.exits import IN_ASYNCIO_JOB, raise_as_error
+from actors.calling.asyncio_tasks import HandlerTasks, NoEventLoop, never_began
+from actors.calling.django_guard import guarding_django
+from actors.calling.event_loops import RUN_IN_ASYNCIO, needing_asyncio
+from actors.calling.exits import IN_ASYNCIO_JOB, raise_as_error
+from actors.calling.raised import note_raised
 from actors.portal.base import POLL_INTERVAL, BasePortal, StartLimit, publish_within
-from actors.portal.handler_tasks import HandlerTasks, NoEventLoop, never_began
 from actors.runtime import Runtime, run_during_block
-from actors.session.django_guard import guarding_django
-from actors.session.raised import note_raised
 from actors.subscription import check_handler
 from links.abc import Publisher, in_background, log
 from links.runtime import trio_function

@@ -1,4 +1,4 @@
-"""The supervised connection of one broker. `links.sharing` describes how several users share it.
+"""The supervised connection of one broker. `links.base.sharing` describes how several users share it.
 
 The connection runs shielded, so that cancelled links can still use it to release their deliveries. Its owner bounds the
 shield by calling `Connection.finish` in a `finally` block.

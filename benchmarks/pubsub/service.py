@@ -13,7 +13,7 @@ import trio
 
 from benchmarks.stopwatch import Stopwatch
 from links.pubsub import EmbeddedPubSub, PubSubBroker
-from links.pubsub.wire import CREATE_SUBSCRIPTION, CREATE_TOPIC
+from links.pubsub.connections.wire import CREATE_SUBSCRIPTION, CREATE_TOPIC
 
 PROJECT: Final = "bench"
 BODY: Final = b"x" * 1024

@@ -4,7 +4,7 @@ It is tested against RabbitMQ 4, ActiveMQ Artemis and ActiveMQ Classic. It requi
 `amqp` extra installs. Start with `AmqpBroker`. `EmbeddedBroker` is an in-process broker for tests and examples.
 """
 
-from links import extras as _extras
+from links.base import extras as _extras
 
 try:
     import proton  # noqa: F401  # pyright: ignore[reportUnusedImport] -- checks that the extra is installed

@@ -14,7 +14,7 @@ from links.amqp.connections.base_broker import BaseBroker
 from links.amqp.consuming.advice import CopyNeed
 from links.amqp.consuming.capacity import ArtemisCapacity, RabbitCapacity
 from links.amqp.deliveries import raw_of
-from links.amqp.jobs import JobSource
+from links.amqp.jobs.source import JobSource
 from links.amqp.publisher import AmqpPublisher, Encoded
 from links.amqp.source import AmqpSource
 from links.amqp.vendors.artemis import ArtemisQueue, artemis_management

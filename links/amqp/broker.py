@@ -11,8 +11,8 @@ from links.amqp.addresses import Address, Queue, Raw, Topic
 from links.amqp.admin import AmqpAdmin
 from links.amqp.connections.base_broker import BaseBroker
 from links.amqp.creating import creations
-from links.amqp.job_publisher import JobPublisher
-from links.amqp.jobs import JobSource
+from links.amqp.jobs.publisher import JobPublisher
+from links.amqp.jobs.source import JobSource
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.source import DEFAULT_DELAYS, AmqpSource
 from links.amqp.vendors.management import Management, management

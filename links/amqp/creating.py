@@ -11,10 +11,10 @@ from links.abc import Creation, log
 from links.amqp.addresses import Address, Queue, is_qualified
 from links.amqp.connections.base_broker import BaseBroker
 from links.amqp.connections.connection import AmqpConnection
-from links.amqp.jobs import JobSource
+from links.amqp.jobs.source import JobSource
+from links.amqp.jobs.suitability import stream_warning
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.source import AmqpSource
-from links.amqp.suitability import stream_warning
 from links.amqp.vendors.artemis import artemis_management
 from links.amqp.vendors.management import management
 from links.amqp.vendors.rabbitmq import DEFAULT_DELIVERY_LIMIT, Peer, has_strict_priorities

@@ -22,8 +22,8 @@ from links.amqp.wire.editing import with_fields, without_entries
 from links.amqp.wire.messages import copy, encode, with_annotation, with_properties
 from links.amqp.wire.sections import APPLICATION_PROPERTIES, PROPERTIES
 from links.amqp.wire.values import string
+from links.base.publishing import Confirmation
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, PublishNotAccepted
-from links.publishing import Confirmation
 from settlement.attempts import header_count
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, publishable
 from settlement.due_times import DUE_HEADER, LONGEST_DELAY, encode_due

@@ -2,7 +2,7 @@
 
 import os as _os
 
-from links import extras as _extras
+from links.base import extras as _extras
 
 # gRPC's fork handlers restart its threads in the child, where they abort the workers of a process pool. gRPC has no
 # other switch, and reads this one when any library first uses it, which may be before our first connection.
@@ -14,7 +14,7 @@ except ModuleNotFoundError as missing:
     raise _extras.missing_extra("pubsub", "links.pubsub", missing) from missing
 
 from links.pubsub.broker import PubSubBroker as PubSubBroker
+from links.pubsub.consuming.metadata import publish_time as publish_time
 from links.pubsub.embedded.server import EmbeddedPubSub as EmbeddedPubSub
-from links.pubsub.metadata import publish_time as publish_time
 from links.pubsub.publisher import PubSubPublisher as PubSubPublisher
 from links.pubsub.source import PubSubSource as PubSubSource

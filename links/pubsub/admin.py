@@ -8,14 +8,10 @@ from typing import Any, Final
 
 from links.abc import Publisher, QueueAdmin, Received, log
 from links.errors import LinkRefused
-from links.pubsub.base_broker import BaseBroker
-from links.pubsub.codec import ATTEMPT_HEADER
-from links.pubsub.jobs import JobSource
-from links.pubsub.metadata import publish_time
-from links.pubsub.names import namesake, resource_name
-from links.pubsub.publisher import PubSubPublisher
-from links.pubsub.source import PubSubSource
-from links.pubsub.topology import (
+from links.pubsub.connections.base_broker import BaseBroker
+from links.pubsub.connections.codec import ATTEMPT_HEADER
+from links.pubsub.connections.names import namesake, resource_name
+from links.pubsub.connections.topology import (
     SubscriptionSettings,
     get_resource,
     lacks_permission,
@@ -24,8 +20,12 @@ from links.pubsub.topology import (
     read_settings,
     settings_of,
 )
-from links.pubsub.wait_source import WaitSource
-from links.pubsub.wire import GET_SUBSCRIPTION, GET_TOPIC, Method
+from links.pubsub.connections.wire import GET_SUBSCRIPTION, GET_TOPIC, Method
+from links.pubsub.consuming.metadata import publish_time
+from links.pubsub.jobs.source import JobSource
+from links.pubsub.jobs.wait_source import WaitSource
+from links.pubsub.publisher import PubSubPublisher
+from links.pubsub.source import PubSubSource
 from settlement.delivery import Delivery
 from settlement.due_times import DUE_HEADER
 from settlement.failures import FailureRecord

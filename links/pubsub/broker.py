@@ -8,11 +8,11 @@ from typing import Any
 
 from links.abc import Creation, JobQueue, Publisher, QueueAdmin, Source
 from links.pubsub.admin import PubSubAdmin, TopicAdmin
-from links.pubsub.base_broker import BaseBroker
+from links.pubsub.connections.base_broker import BaseBroker
+from links.pubsub.connections.names import resource_name
 from links.pubsub.creating import creations
-from links.pubsub.job_publisher import JobPublisher, ReturningPublisher
-from links.pubsub.jobs import JobSource
-from links.pubsub.names import resource_name
+from links.pubsub.jobs.publisher import JobPublisher, ReturningPublisher
+from links.pubsub.jobs.source import JobSource
 from links.pubsub.publisher import PubSubPublisher
 from links.pubsub.source import PubSubSource
 from settlement.outcomes import Duration

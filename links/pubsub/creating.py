@@ -11,23 +11,23 @@ import attrs
 
 from links.abc import Creation
 from links.errors import LinkRefused
-from links.pubsub.base_broker import BaseBroker
-from links.pubsub.connection import PubSubConnection
-from links.pubsub.jobs import JobSource
-from links.pubsub.names import namesake
-from links.pubsub.ownership import keeper_problem, visible_settings
-from links.pubsub.publisher import PubSubPublisher
-from links.pubsub.source import PubSubSource
-from links.pubsub.topology import (
+from links.pubsub.connections.base_broker import BaseBroker
+from links.pubsub.connections.connection import PubSubConnection
+from links.pubsub.connections.names import namesake
+from links.pubsub.connections.topology import (
     create_dead_letter_subscription,
     create_subscription,
     create_topic,
     get_resource,
     list_subscriptions,
 )
-from links.pubsub.wait_source import WaitSource
-from links.pubsub.wait_topic import WaitTopic
-from links.pubsub.wire import GET_SUBSCRIPTION
+from links.pubsub.connections.wire import GET_SUBSCRIPTION
+from links.pubsub.jobs.ownership import keeper_problem, visible_settings
+from links.pubsub.jobs.source import JobSource
+from links.pubsub.jobs.wait_source import WaitSource
+from links.pubsub.jobs.wait_topic import WaitTopic
+from links.pubsub.publisher import PubSubPublisher
+from links.pubsub.source import PubSubSource
 from settlement.policy import Policy
 
 __all__ = ["creations"]

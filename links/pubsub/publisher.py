@@ -9,10 +9,10 @@ import trio
 
 from links.abc import Publisher, log
 from links.errors import LinkRefused
-from links.pubsub.base_broker import BaseBroker
-from links.pubsub.codec import Fields, encode
-from links.pubsub.topology import get_resource, lacks_permission, lacks_subscription
-from links.pubsub.wire import GET_TOPIC, raw
+from links.pubsub.connections.base_broker import BaseBroker
+from links.pubsub.connections.codec import Fields, encode
+from links.pubsub.connections.topology import get_resource, lacks_permission, lacks_subscription
+from links.pubsub.connections.wire import GET_TOPIC, raw
 from settlement.delivery import NO_HEADERS, OutgoingMessage
 
 __all__ = ["PubSubPublisher", "to_protobuf"]

@@ -14,14 +14,10 @@ import trio
 
 from links.abc import Link, Lost, Source, log, log_fields
 from links.errors import LinkError, LinkRefused
-from links.pubsub.base_broker import BaseBroker
-from links.pubsub.connection import PubSubConnection
-from links.pubsub.flow_control import FlowControl
-from links.pubsub.link import PubSubLink
-from links.pubsub.names import resource_name
-from links.pubsub.outstanding import Outstanding
-from links.pubsub.reader import Reader
-from links.pubsub.topology import (
+from links.pubsub.connections.base_broker import BaseBroker
+from links.pubsub.connections.connection import PubSubConnection
+from links.pubsub.connections.names import resource_name
+from links.pubsub.connections.topology import (
     DeadLetterPolicy,
     SubscriptionSettings,
     create_missing,
@@ -29,7 +25,11 @@ from links.pubsub.topology import (
     read_settings,
     set_dead_letter_policy,
 )
-from links.pubsub.wire import PROTOCOL_VERSION_1, STREAMING_PULL
+from links.pubsub.connections.wire import PROTOCOL_VERSION_1, STREAMING_PULL
+from links.pubsub.consuming.flow_control import FlowControl
+from links.pubsub.consuming.link import PubSubLink
+from links.pubsub.consuming.outstanding import Outstanding
+from links.pubsub.consuming.reader import Reader
 from settlement.attempts import RETRY_HEADER
 from settlement.delivery import Delivery
 from settlement.groups import alone, raise_bare

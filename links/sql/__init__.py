@@ -19,15 +19,15 @@ can relay it to another transport) or record it in an `Outbox`.
 
 from links.sql.broker import SqlBroker
 from links.sql.inbox.inbox import Inbox
-from links.sql.inbox_table import InboxTable
 from links.sql.inserting import cancel, insert, insert_many, insert_statement, replace
-from links.sql.limits import Limits
 from links.sql.outbox.outbox import OUTBOX_ID, Outbox, OutboxPublisher
-from links.sql.pauses import Pauses
+from links.sql.own_tables.inbox import InboxTable
+from links.sql.own_tables.limits import Limits
+from links.sql.own_tables.pauses import Pauses
 from links.sql.publisher import SqlPublisher, forward
 from links.sql.queue import SqlQueue
-from links.sql.table import OutboxTable, Table
-from links.sql.times import NOW
+from links.sql.tables.table import OutboxTable, Table
+from links.sql.tables.times import NOW
 from links.sql.transaction import SqlConnection, transaction
 from settlement.sql import AdvisoryLock, Lease, RowLock
 

@@ -21,22 +21,22 @@ from links.sql.admin.create import create_tables
 from links.sql.admin.creations import already_created, creations, own_table_creation
 from links.sql.admin.purge import InboxPurge, Purge
 from links.sql.admin.queue_admin import TableAdmin
-from links.sql.admin.tested import TestedTables
 from links.sql.connections.credentials import fetch_password
 from links.sql.connections.shared import Connections
 from links.sql.consuming.polling import AUTOMATIC
 from links.sql.database import Database, DjangoDatabase
 from links.sql.dialect import Dialect
-from links.sql.django_tests import is_configured, remember_names
-from links.sql.inbox_table import InboxTable
-from links.sql.jobs import choose_table, dead_letter_group
-from links.sql.limits import Limits, SqlLimitStore
-from links.sql.pauses import Pauses
+from links.sql.django.while_testing import is_configured, remember_names
+from links.sql.own_tables.inbox import InboxTable
+from links.sql.own_tables.limits import Limits, SqlLimitStore
+from links.sql.own_tables.pauses import Pauses
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue, options_of, with_lease
 from links.sql.schemas.job_or_table import table_and_group
 from links.sql.sets.store import set_store
-from links.sql.table import OutboxTable, Table
+from links.sql.tables.jobs import choose_table, dead_letter_group
+from links.sql.tables.table import OutboxTable, Table
+from links.sql.testing.queues import TestedTables
 from links.sql.transaction import SqlConnection, check_isolation, own_transaction
 from links.sql.urls import Url, checked_url_text, dialect_for
 from settlement.callables import sync_call_problem

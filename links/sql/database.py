@@ -23,14 +23,14 @@ from links.sql.consuming.outages import wait_until
 from links.sql.consuming.polling import PollSchedule
 from links.sql.consuming.store import QueueStore
 from links.sql.dialect import Dialect
-from links.sql.django_settings import Translation, Untranslatable, translate
-from links.sql.django_tests import are_running, check_access
+from links.sql.django.settings import Translation, Untranslatable, translate
+from links.sql.django.while_testing import are_running, check_access
 from links.sql.model.lock_waits import LockWaits
 from links.sql.model.operation import Lane, Operation
 from links.sql.model.session import Disconnected, Result, Session, SessionError, is_contention, is_transient
 from links.sql.model.timing import TIMING, backoff, jitter
 from links.sql.schemas.prepared import retrying
-from links.sql.table import Table
+from links.sql.tables.table import Table
 from links.sql.urls import dialect_for
 from links.sql.writing.long_waits import LongWaits
 from links.sql.writing.publish import TableWriter

@@ -10,7 +10,7 @@ from links.errors import LinkRefused
 from links.sql.connections.connector import Connector
 from links.sql.connections.mutexes import OutboxMutex
 from links.sql.connections.runner import HandlerConnection, Runner
-from links.sql.django_tests import Address, refuse_original
+from links.sql.django.while_testing import Address, refuse_original
 from links.sql.leases.store import LeaseStore
 from links.sql.locks.advisory_locks import AdvisoryStore
 from links.sql.locks.row_locks import RowLockStore

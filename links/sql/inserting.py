@@ -15,13 +15,13 @@ import attrs
 from links.errors import TransactionUsageError
 from links.job import Job
 from links.runtime import check_not_in_memory
-from links.sql.connection_types import Awaited, Blocking
-from links.sql.frameworks import ApplicationCall, Target, commits_at_once
 from links.sql.model.codec import dump_headers, load_row, name_of
 from links.sql.schemas.job_or_table import table_and_group
-from links.sql.table import InboxColumns, Table, inserting_module, only_payloads_differ, roles_in_sets
+from links.sql.tables.table import InboxColumns, Table, inserting_module, only_payloads_differ, roles_in_sets
 from links.sql.transaction import SqlConnection
+from links.sql.writing.connection_types import Awaited, Blocking
 from links.sql.writing.explicit_ids import review_insert
+from links.sql.writing.frameworks import ApplicationCall, Target, commits_at_once
 from links.sql.writing.inbox_ids import MessageId, Unstorable, as_text, text_problem
 from links.sql.writing.inserter import ApplicationRow, Inserter, Notify, Style, When, column_for
 from links.sql.writing.recorder import PendingRecord, Recorder, not_recorded

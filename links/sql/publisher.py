@@ -23,7 +23,7 @@ from links.sql.model.ddl import set_listing_of
 from links.sql.model.session import Parameters, Result, Session
 from links.sql.model.timing import TIMING
 from links.sql.schemas.prepared import EveryRowFails
-from links.sql.table import Table, takes_part_in_sets
+from links.sql.tables.table import Table, takes_part_in_sets
 from links.sql.writing import keyed_writes, ticks
 from links.sql.writing.publish import Insert, NewMessage
 from links.sql.writing.set_listing import needs_set_listing

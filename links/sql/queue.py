@@ -49,7 +49,7 @@ from links.sql.schemas.validate import (
     review_foreign_keys,
 )
 from links.sql.sets.store import set_store
-from links.sql.table import Table, check_table, roles_in_sets, takes_part_in_sets
+from links.sql.tables.table import Table, check_table, roles_in_sets, takes_part_in_sets
 from links.sql.transaction import transaction
 from links.sql.writing.row_replay import publishable_row
 from settlement import sql

@@ -7,11 +7,11 @@ import re
 from typing import Any, Final, Protocol, TypeAlias
 from urllib.parse import quote, urlencode
 
-from links.extras import missing_extra
+from links.base.extras import missing_extra
+from links.base.urls import pasting_mistake
 from links.sql.connections.credentials import KEY_VALUE
 from links.sql.dialect import Dialect
-from links.sql.table import dialect_module
-from links.urls import pasting_mistake
+from links.sql.tables.table import dialect_module
 
 _SCHEMES: Final = {
     "sqlite": "sqlite",

@@ -22,16 +22,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from links.testing import batches, context, deliveries, faults, lifecycle, link, outages, outcomes, plans
-from links.testing.harness import Capabilities as Capabilities
-from links.testing.harness import Harness as Harness
-from links.testing.harness import RetryLimitSupport as RetryLimitSupport
-from links.testing.harness import Routing as Routing
-from links.testing.runner import Check as Check
-from links.testing.runner import CheckContext as CheckContext
-from links.testing.runner import ConformanceError as ConformanceError
-from links.testing.runner import Recorder as Recorder
-from links.testing.runner import check as check
+from links.testing.conformance import batches, context, deliveries, faults, lifecycle, link, outages, outcomes, plans
+from links.testing.conformance.harness import Capabilities as Capabilities
+from links.testing.conformance.harness import Harness as Harness
+from links.testing.conformance.harness import RetryLimitSupport as RetryLimitSupport
+from links.testing.conformance.harness import Routing as Routing
+from links.testing.conformance.runner import Check as Check
+from links.testing.conformance.runner import CheckContext as CheckContext
+from links.testing.conformance.runner import ConformanceError as ConformanceError
+from links.testing.conformance.runner import Recorder as Recorder
+from links.testing.conformance.runner import check as check
 
 __all__ = [
     "CHECKS",

@@ -12,8 +12,8 @@ import attrs
 import pytest
 from _pytest.runner import runtestprotocol
 
-from actors.crash.run import CrashPoint, run_of
-from actors.crash.search import crash_points
+from actors.app.testing.crash.run import CrashPoint, run_of
+from actors.app.testing.crash.search import crash_points
 
 
 @attrs.define

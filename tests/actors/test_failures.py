@@ -11,7 +11,7 @@ import trio
 from trio.abc import Clock
 
 from actors import BatchSubscription, HandlerFailed, Subscription, open_runtime
-from actors.supervision.isolation import LOCK_TIMEOUT
+from actors.admission.isolation import LOCK_TIMEOUT
 from links.memory import MemoryBroker
 from settlement import Backoff, DeadLetter, Delivery, FailureRecord, OutgoingMessage, Policy, Retry, RetryAfter
 from settlement.attempts import RETRY_HEADER

@@ -12,7 +12,7 @@ from links.abc import log
 from links.amqp import AmqpBroker, EmbeddedBroker
 from links.memory import MemoryBroker
 from links.pubsub import EmbeddedPubSub, PubSubBroker
-from links.pubsub.wire import CREATE_TOPIC
+from links.pubsub.connections.wire import CREATE_TOPIC
 from links.sql import SqlBroker
 from settlement import Backoff, Policy, Stored
 from tests.support.dead_letter_app import ack, on, subscribe

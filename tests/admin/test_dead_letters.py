@@ -11,7 +11,7 @@ from links.abc import Depth
 from links.amqp import Metadata
 from links.errors import LinkBroken
 from links.memory import MemoryBroker
-from links.pubsub.wire import CREATE_SUBSCRIPTION
+from links.pubsub.connections.wire import CREATE_SUBSCRIPTION
 from settlement import DeadLetter, FailureRecord, OutgoingMessage, Retry
 from settlement.attempts import RETRY_HEADER
 from tests.support.dead_letter_app import ack, on, queues, subscribe

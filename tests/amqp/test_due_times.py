@@ -142,7 +142,7 @@ async def test_the_only_handler_does_not_wait_for_the_copy_of_a_retry(site, monk
         await send(self, message)
 
     monkeypatch.setattr(CopyPublisher, "send", send_later)
-    monkeypatch.setattr("actors.supervision.publishing.SLOW", HOURS)
+    monkeypatch.setattr("actors.delivery.publishing.SLOW", HOURS)
     async with (app := site.app(first_fails(HOURS))).open(create=True) as runtime:
         await app.publish_many(site.job, [7, 8])
         await until(lambda: len(site.calls) == 2)

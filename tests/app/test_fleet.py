@@ -29,7 +29,7 @@ YEARLY = "0 3 1 1 *"
 @pytest.fixture(autouse=True)
 def _in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("actors.supervision.pause_follower.INTERVAL", 0.02)
+    monkeypatch.setattr("actors.admission.pauses.INTERVAL", 0.02)
 
 
 @pytest.fixture

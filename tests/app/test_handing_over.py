@@ -9,8 +9,8 @@ import trio
 import trio.testing
 
 from actors import App, Job
-from actors.portal import handler_tasks
-from actors.session.thread_calls import HandlerThreads
+from actors.calling import asyncio_tasks as handler_tasks
+from actors.calling.threads import HandlerThreads
 from links.abc import in_background
 from links.memory import MemoryBroker
 from tests.app.conftest import run_asyncio
@@ -31,7 +31,7 @@ def app_with_backlog(count, loop):
 @pytest.mark.parametrize("kind", ["def", "asyncio"])
 def test_waiting_handlers_delay_no_other_call_and_each_call_has_its_own_context(kind, monkeypatch):
     # A thread that ends also reports, which would hide a missing report.
-    monkeypatch.setattr("actors.session.thread_calls._IDLE_TIMEOUT", 2 * PATIENCE)
+    monkeypatch.setattr("actors.calling.threads._IDLE_TIMEOUT", 2 * PATIENCE)
     count = 100
     slow = range(10, 10 * CONCURRENCY, 10)  # These leave one worker free.
     app = app_with_backlog(count, "asyncio")
@@ -67,7 +67,7 @@ def test_waiting_handlers_delay_no_other_call_and_each_call_has_its_own_context(
 
 def test_calls_that_are_ready_together_return_from_asyncio_together(monkeypatch):
     # If another test has configured Django, each call would end only when a thread has closed its connections.
-    monkeypatch.setattr("actors.app.django.loaded_django_db", lambda: None)
+    monkeypatch.setattr("actors.calling.django.loaded_django_db", lambda: None)
     app = app_with_backlog(CONCURRENCY, "asyncio")
     all_ready = trio.Event()
     ready = []
@@ -102,7 +102,7 @@ def test_calls_that_are_ready_together_return_from_asyncio_together(monkeypatch)
 @pytest.mark.slow
 @pytest.mark.parametrize("idle_timeout", [0, 60])
 async def test_a_cancellation_reaches_its_own_call_and_no_later_one(idle_timeout, monkeypatch):
-    monkeypatch.setattr("actors.session.thread_calls._IDLE_TIMEOUT", idle_timeout)
+    monkeypatch.setattr("actors.calling.threads._IDLE_TIMEOUT", idle_timeout)
     threads = HandlerThreads("test")
     completed = []
 

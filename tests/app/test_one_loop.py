@@ -161,7 +161,7 @@ def test_a_scheduled_function_of_an_asyncio_app_fails_if_it_needs_trio():
 
 
 def test_a_drain_can_cancel_a_scheduled_function_that_the_asyncio_loop_has_not_begun(monkeypatch):
-    monkeypatch.setattr("actors.supervision.scheduler._REPORT_OVERRUN_AFTER", 0)
+    monkeypatch.setattr("actors.schedules.scheduler._REPORT_OVERRUN_AFTER", 0)
     app = App(MemoryBroker(), loop="asyncio")
 
     async def clean_up():

@@ -24,7 +24,7 @@ WITH_BUG = """
 import sys
 sys.path.insert(0, {root!r})
 from examples import pubsub_orders
-from links.pubsub.ack_batcher import AckBatcher
+from links.pubsub.consuming.ack_batcher import AckBatcher
 count = 0
 acknowledge = AckBatcher.acknowledge
 async def skipping(self, batch):

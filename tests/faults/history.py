@@ -38,11 +38,11 @@ import attrs
 import pytest
 import trio
 
+from actors.delivery.capacity import Capacity
+from actors.delivery.link_actor import LinkActor
+from actors.delivery.publishing import SLOW
 from actors.events import Event, Recorded
-from actors.session.capacity import Capacity
-from actors.session.link_actor import LinkActor
 from actors.state import Activity
-from actors.supervision.publishing import SLOW
 from links.abc import Received
 from settlement.amqp import Kept
 from settlement.delivery import Delivery, OutgoingMessage
@@ -402,6 +402,6 @@ class CheckedLinkActor(LinkActor):
 def checked_in_flight() -> Generator[None, None, None]:
     """Make every link session use `CheckedCapacity`."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("actors.session.link_actor.Capacity", CheckedCapacity)
+        patch.setattr("actors.delivery.link_actor.Capacity", CheckedCapacity)
         patch.setattr("actors.running_subscription.LinkActor", CheckedLinkActor)
         yield

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 import trio
 
-import actors.session.in_flight
-from actors.session.capacity import Capacity
-from actors.session.dead_letter_publisher import DeadLetterPublisher
-from actors.session.in_flight import InFlight
-from actors.session.settler import SettlementRetrier
+import actors.delivery.in_flight
+from actors.delivery.capacity import Capacity
+from actors.delivery.dead_letter_publisher import DeadLetterPublisher
+from actors.delivery.in_flight import InFlight
+from actors.delivery.settler import SettlementRetrier
 from settlement.ledger import FinalStatus
 from tests.faults.runner import run_scenario
 from tests.faults.scenario import draw
@@ -62,7 +62,7 @@ def copy_omitted_when_unknown(patch: pytest.MonkeyPatch) -> None:
 def unknown_recorded_as_unsettled(patch: pytest.MonkeyPatch) -> None:
     """Record an interrupted settlement as unsettled instead of unknown."""
     patch.setattr(
-        actors.session.in_flight,
+        actors.delivery.in_flight,
         "FinalStatus",
         SimpleNamespace(UNKNOWN=FinalStatus.UNSETTLED, SUPERSEDED=FinalStatus.SUPERSEDED),
     )

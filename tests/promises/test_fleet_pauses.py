@@ -12,7 +12,7 @@ pytestmark = pytest.mark.servers
 
 @on_every_transport()
 async def test_workers_that_start_during_a_pause_leave_the_job_alone(shop, tmp_path, monkeypatch):
-    monkeypatch.setattr("actors.supervision.pause_follower.INTERVAL", 0.05)
+    monkeypatch.setattr("actors.admission.pauses.INTERVAL", 0.05)
     pauses = SqlBroker(tmp_path / "pauses.db").pauses()
     app = App(shop.app.broker, pauses=pauses)
     attempts = []

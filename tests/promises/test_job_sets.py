@@ -40,8 +40,8 @@ with_sets = pytest.mark.parametrize(
 @pytest.fixture
 def broker(server, monkeypatch):
     """The transport's broker. On a database, it polls and sweeps often."""
-    monkeypatch.setattr("actors.session.closing.SPACING", 0.01)
-    monkeypatch.setattr("actors.session.closing.pause_after_sweep", lambda _: 0.05)
+    monkeypatch.setattr("actors.sets.SPACING", 0.01)
+    monkeypatch.setattr("actors.sets.pause_after_sweep", lambda _: 0.05)
     return server.broker() if server.url is None else SqlBroker(server.url, poll_interval=0.05)
 
 

@@ -9,7 +9,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from links.abc import Broker
 from links.pubsub import EmbeddedPubSub, PubSubBroker, PubSubSource
-from links.pubsub.wire import GET_TOPIC, raw
+from links.pubsub.connections.wire import GET_TOPIC, raw
 from links.testing import CHECKS, Capabilities, Check, RetryLimitSupport
 from tests.support.conformance import NETWORK_RULES, QUICK_CHECKS, SILENCE_CHECK, ProxiedHarness, conforms
 from tests.support.pubsub_clock import SPEED, FastClock

@@ -13,10 +13,10 @@ import trio.testing
 
 from actors import Runtime, Subscription, open_runtime
 from links.pubsub import EmbeddedPubSub, PubSubBroker
-from links.pubsub.ack_results import Failure
-from links.pubsub.asyncio_bridge import AsyncioBridge
-from links.pubsub.connection import PubSubConnection
-from links.pubsub.reader import Reader, backoff
+from links.pubsub.connections.ack_results import Failure
+from links.pubsub.connections.asyncio_bridge import AsyncioBridge
+from links.pubsub.connections.connection import PubSubConnection
+from links.pubsub.consuming.reader import Reader, backoff
 from settlement import Ack, Delivery, Outcome, RetryAfter
 from tests.faults.schedule import sized
 from tests.support.faulty_network import faulty_network
@@ -190,8 +190,8 @@ async def test_short_lived_streams_are_reopened_with_backoff(
 ) -> None:
     """The subscription is reported as degraded until a stream works again."""
     failures = list[int]()
-    monkeypatch.setattr("links.pubsub.liveness._HEALTHY_AFTER", math.inf)
-    monkeypatch.setattr("links.pubsub.reader.backoff", lambda count: failures.append(count) or 0.01)
+    monkeypatch.setattr("links.pubsub.connections.liveness._HEALTHY_AFTER", math.inf)
+    monkeypatch.setattr("links.pubsub.consuming.reader.backoff", lambda count: failures.append(count) or 0.01)
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler()
     async with broker.connect():
         await create_subscription(broker, name)

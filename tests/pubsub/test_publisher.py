@@ -11,8 +11,8 @@ import trio.testing
 
 from links.errors import ConnectionBroken, LinkBroken, NotConnected, PublishNotAccepted
 from links.pubsub import EmbeddedPubSub, PubSubBroker
-from links.pubsub.ack_results import Failure
-from links.pubsub.connection import CallFailed
+from links.pubsub.connections.ack_results import Failure
+from links.pubsub.connections.connection import CallFailed
 from links.pubsub.embedded import store
 from tests.support.pubsub_fixtures import PROJECT, create_subscription, full_name, new_name, restarting
 from tests.support.waiting import until

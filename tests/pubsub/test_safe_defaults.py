@@ -13,8 +13,8 @@ from actors.events import GivenUp
 from actors.testing import make_delivery
 from links.errors import LinkRefused
 from links.pubsub import PubSubBroker, publish_time
-from links.pubsub.ack_results import AckResult, Failure, results_for
-from links.pubsub.wire import PUBLISH
+from links.pubsub.connections.ack_results import AckResult, Failure, results_for
+from links.pubsub.connections.wire import PUBLISH
 from settlement import FinalStatus, Policy, Retry
 from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name, publish_numbers
 from tests.support.waiting import until

@@ -121,7 +121,7 @@ def lose_the_set(store: MemoryStore, outgoing: OutgoingMessage) -> None:
 PLANTED_IN_SETS = {
     "no_set_closes_early": ("links.memory.sets.MemorySets.may_close", always),
     "a_set_that_has_ended_has_no_parked_job": ("links.memory.store.MemoryStore.unpark", lambda *_: None),
-    "every_set_closes": ("actors.session.worker.when_set_has_ended", lambda *_: do_no_work),
+    "every_set_closes": ("actors.delivery.worker.when_set_has_ended", lambda *_: do_no_work),
     "deliveries_name_their_sets": ("links.memory.store.MemoryStore.add_sent", lose_the_set),
     "a_cancelled_set_leaves_no_job": ("links.memory.sets.MemorySets._delete", lambda *_: None),
 }
@@ -151,9 +151,9 @@ async def do_nothing(*_arguments: object) -> None:
 
 
 PLANTED_IN_CUT_OFF = {
-    "a_short_outage_costs_nothing": (30, "actors.session.intake.SessionParts.keeps_leases", False),
-    "a_long_outage_costs_only_what_others_take": (100, "actors.session.intake.SessionParts.keeps_leases", False),
-    "a_worker_that_is_cut_off_stops_first": (100, "actors.session.lease_keeper.LeaseKeeper.run", do_nothing),
+    "a_short_outage_costs_nothing": (30, "actors.delivery.intake.SessionParts.keeps_leases", False),
+    "a_long_outage_costs_only_what_others_take": (100, "actors.delivery.intake.SessionParts.keeps_leases", False),
+    "a_worker_that_is_cut_off_stops_first": (100, "actors.delivery.lease_keeper.LeaseKeeper.run", do_nothing),
 }
 
 
@@ -191,7 +191,7 @@ PLANTED_IN_LIMITS = [
         "a_slow_down_is_obeyed",
         {"vendor": RATE},
         [("publish", {"count": 3, "slows": "vendor", "then": 20})],
-        "actors.supervision.share_keeper.ShareKeeper.slow_down",
+        "actors.admission.share_keeper.ShareKeeper.slow_down",
         lambda *_: None,
     ),
     (
@@ -205,7 +205,7 @@ PLANTED_IN_LIMITS = [
         "nothing_starts_without_the_limits_database",
         {"vendor": SLOTS},
         [("stop_limits", {"then": 20})],
-        "actors.supervision.share.FRESH",
+        "actors.admission.share.FRESH",
         100,
     ),
     (
@@ -226,7 +226,7 @@ PLANTED_IN_LIMITS = [
         "a_worker_gives_its_slots_back",
         {"vendor": SLOTS, "grace": 0},
         [("drain", {}), ("drain", {"worker": 1, "then": 2})],
-        "actors.supervision.share.Share.call_ended",
+        "actors.admission.share.Share.call_ended",
         lambda *_: None,
     ),
     (
@@ -279,7 +279,7 @@ PLANTED_IN_JOBS = {
     "the_latest_call_decides_a_key": ("links.memory.store.MemoryStore._waiting_with", lambda *_: None),
     "no_tick_is_published_twice": ("links.memory.store.MemoryStore.add_unique", lambda self, new, _: self.add(new)),
     "no_tick_is_early": ("links.memory.MemoryPublisher._delay", lambda *_: 1),
-    "the_next_tick_is_waiting": ("actors.supervision.scheduler.Scheduler.run", do_nothing),
+    "the_next_tick_is_waiting": ("actors.schedules.scheduler.Scheduler.run", do_nothing),
 }
 
 
@@ -295,7 +295,7 @@ def test_a_planted_bug_is_found_in_jobs(check: str, monkeypatch: pytest.MonkeyPa
 def test_a_key_that_is_ignored_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     history = History(0, 3, [("publish", {"count": 9}), ("start", {"keys": 1, "concurrency": 2})])
     assert play(history) is None
-    monkeypatch.setattr("actors.session.serial.SerialKeys._key_of", lambda *_: None)
+    monkeypatch.setattr("actors.delivery.serial.SerialKeys._key_of", lambda *_: None)
     assert play(history).check == "equal_keys_take_turns"
 
 
@@ -330,7 +330,7 @@ def test_a_fault_of_a_schedules_queue_excuses_only_the_schedule(monkeypatch: pyt
         async def refuse(_scheduler: object) -> None:
             raise LinkRefused(text)
 
-        monkeypatch.setattr("actors.supervision.scheduler.Scheduler.check", refuse)
+        monkeypatch.setattr("actors.schedules.scheduler.Scheduler.check", refuse)
         return play(History(0, 1, [*steps])).check
 
     close, start = ("disturb", {"what": ("closed", True)}), ("start", {"queues": "b", "schedule": True, "then": 2})

@@ -17,7 +17,8 @@ from django.db.utils import ConnectionHandler
 
 from actors import App, Job
 from links.errors import LinkRefused
-from links.sql import SqlBroker, django_tests, transaction
+from links.sql import SqlBroker, transaction
+from links.sql.django import while_testing as django_tests
 from links.sql.mysql.url import TlsMode
 from tests.servers.pgbouncer import pgbouncer
 from tests.support.waiting import until

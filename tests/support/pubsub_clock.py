@@ -16,9 +16,9 @@ import pytest
 import trio
 
 from links import due_times
-from links.pubsub import asyncio_bridge, connection
+from links.pubsub.connections import asyncio_bridge, connection
+from links.pubsub.consuming.link import PubSubLink
 from links.pubsub.embedded import service
-from links.pubsub.link import PubSubLink
 from tests.support.waiting import Pace
 
 __all__ = ["Calendar", "FastClock", "calendar", "fast_clock"]

@@ -17,8 +17,8 @@ import pytest
 import trio
 
 from links.pubsub import EmbeddedPubSub, PubSubBroker
-from links.pubsub.asyncio_bridge import open_bridge
-from links.pubsub.wire import CREATE_SUBSCRIPTION, CREATE_TOPIC
+from links.pubsub.connections.asyncio_bridge import open_bridge
+from links.pubsub.connections.wire import CREATE_SUBSCRIPTION, CREATE_TOPIC
 from settlement import Ack, Delivery, Outcome
 from tests.servers import shared
 from tests.support.availability import skip_if_unavailable

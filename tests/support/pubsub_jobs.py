@@ -4,7 +4,7 @@ import trio
 
 from actors import App, Job
 from links.pubsub import PubSubBroker
-from links.pubsub.wire import raw
+from links.pubsub.connections.wire import raw
 from settlement import Backoff
 from tests.support.pubsub_fixtures import PROJECT, full_name
 from tests.support.waiting import PATIENCE, until

@@ -286,8 +286,8 @@ class Backend:
 
 def shorten_retry_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     """Retry refused settlements and unclaimable rows after 0.1 s instead of 1 s, and at least once a second."""
-    monkeypatch.setattr("actors.session.settler.FIRST_WAIT", 0.1)
-    monkeypatch.setattr("actors.session.settler.LONGEST_WAIT", 1.0)
+    monkeypatch.setattr("actors.delivery.settler.FIRST_WAIT", 0.1)
+    monkeypatch.setattr("actors.delivery.settler.LONGEST_WAIT", 1.0)
     monkeypatch.setattr(TIMING, "skip_first", 0.1)
     monkeypatch.setattr(TIMING, "skip_longest", 1.0)
 

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from actors import Runtime, Subscription, open_runtime
-from actors.supervision import stored_delay_relay
+from actors.delivery import stored_delay_relay
 from links.amqp import AmqpBroker, EmbeddedBroker
 from links.sql import SqlQueue
 from settlement import Delivery, Policy, RetryAfter, Stored

@@ -22,7 +22,7 @@ from urllib.parse import quote, unquote_to_bytes
 import attrs
 
 from links.amqp.engine.settings import Login
-from links.urls import pasting_mistake
+from links.base.urls import pasting_mistake
 
 __all__ = ["Target", "login", "parse"]
 

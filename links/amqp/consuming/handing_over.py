@@ -15,8 +15,8 @@ import trio
 from links.amqp.engine.events import ACCEPTED, RELEASED
 from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
+from links.base.publishing import Confirmation
 from links.errors import LinkError
-from links.publishing import Confirmation
 from settlement.delivery import Delivery
 
 __all__ = ["HandOver", "StartCopy", "WaitingRetry"]

@@ -37,8 +37,8 @@ from links.amqp.engine.events import FAILED, RELEASED
 from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
 from links.amqp.publisher import AmqpPublisher
+from links.base.publishing import Confirmation
 from links.errors import LinkError, LinkRefused, PublishNotAccepted
-from links.publishing import Confirmation
 from settlement.amqp import Kept
 from settlement.delivery import OutgoingMessage
 from settlement.prefetch import MAX_BYTES, MIB, replaceable

@@ -18,7 +18,7 @@ import proton
 
 from links.amqp.engine.events import Condition
 from links.amqp.wire.values import Timestamp, UnsignedInt
-from links.extras import unsupported_version
+from links.base.extras import unsupported_version
 
 __all__ = [
     "Pointer",

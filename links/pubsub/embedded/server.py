@@ -9,7 +9,7 @@ from typing import Any, Final
 import grpc
 import trio
 
-from links.pubsub.asyncio_bridge import open_bridge
+from links.pubsub.connections.asyncio_bridge import open_bridge
 from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.service import Service
 

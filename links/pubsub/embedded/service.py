@@ -21,13 +21,13 @@ from google.protobuf.any_pb2 import Any as Packed
 from google.protobuf.empty_pb2 import Empty
 from google.rpc import error_details_pb2, status_pb2  # pyright: ignore[reportMissingTypeStubs]
 
-from links.pubsub.ack_results import MAX_IDS
-from links.pubsub.asyncio_bridge import AsyncioBridge
+from links.pubsub.connections.ack_results import MAX_IDS
+from links.pubsub.connections.asyncio_bridge import AsyncioBridge
+from links.pubsub.connections.wire import DETAILS, EXACTLY_ONCE, TEST_PERMISSIONS, protocol_version, raw
 from links.pubsub.embedded.backlog import Backlog, BacklogEntry, Consumer
 from links.pubsub.embedded.errors import ServiceError
 from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.store import Store
-from links.pubsub.wire import DETAILS, EXACTLY_ONCE, TEST_PERMISSIONS, protocol_version, raw
 from settlement.outcomes import as_seconds
 
 __all__ = ["Service"]

@@ -7,13 +7,13 @@ from functools import partial
 from itertools import count
 from typing import Any, Final
 
-from links.pubsub.codec import MAX_BYTES, find_violation
+from links.pubsub.connections.codec import MAX_BYTES, find_violation
+from links.pubsub.connections.names import resource_name
+from links.pubsub.connections.wire import raw
 from links.pubsub.embedded.backlog import Backlog, BacklogEntry
 from links.pubsub.embedded.errors import ServiceError
 from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.scheduler import Scheduler
-from links.pubsub.names import resource_name
-from links.pubsub.wire import raw
 from settlement.pubsub import CAP_RANGE
 
 __all__ = ["Store"]

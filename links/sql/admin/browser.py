@@ -38,7 +38,7 @@ from links.sql.model.session import Failure, NoRowsAffected, Query, Session, Sta
 from links.sql.model.statements import Statements, all_of, null_or_past
 from links.sql.schemas.schema_cache import SchemaCache
 from links.sql.schemas.validate import listed
-from links.sql.table import Table
+from links.sql.tables.table import Table
 from links.sql.writing.explicit_ids import NEAR
 from links.sql.writing.publish import Insert, NewMessage
 from links.sql.writing.row_replay import restore_row

@@ -13,14 +13,14 @@ import trio
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from links.sql.connections.runner import connect, while_busy
 from links.sql.dialect import Dialect
-from links.sql.layout import Layout
 from links.sql.model.ddl import set_listing_of
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Session, SessionError, StatementFailed
 from links.sql.model.timing import TIMING
-from links.sql.roles import declarations
 from links.sql.schemas.validate import RENAME_JOB, taken_name_problem
-from links.sql.table import InboxColumns, OutboxTable, Table, split_name, takes_part_in_sets
+from links.sql.tables.layout import Layout
+from links.sql.tables.roles import declarations
+from links.sql.tables.table import InboxColumns, OutboxTable, Table, split_name, takes_part_in_sets
 
 _CREATE: Final = "\nCREATE TABLE IF NOT EXISTS "
 _NAME_CLASH: Final = re.compile(r"already exists|there is already an? \w+ named")

@@ -11,12 +11,12 @@ import attrs
 from links.abc import Creation
 from links.sql.admin.create import create_dead_letters, create_own_table, create_tables, existing_columns, require_table
 from links.sql.database import Database
-from links.sql.layout import Layout
 from links.sql.model.ddl import set_listing_of
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue
 from links.sql.schemas.validate import moves_dead_letters
-from links.sql.table import InboxColumns, Table, script, split_name, takes_part_in_sets
+from links.sql.tables.layout import Layout
+from links.sql.tables.table import InboxColumns, Table, script, split_name, takes_part_in_sets
 from settlement.policy import Policy
 
 

@@ -8,7 +8,7 @@ from uuid import UUID
 
 from links.sql.model.schema import Column
 from links.sql.model.statements import Statements, all_of, null_or_past, parked
-from links.sql.table import keys_take_turns
+from links.sql.tables.table import keys_take_turns
 from links.waiting import JOB_STATES, JobQuery
 from settlement.sql import CAUSE_HEADER
 

@@ -12,7 +12,7 @@ from links.sql.model.statements import all_of, null_or_past
 from links.sql.schemas.catalog import Catalog
 from links.sql.schemas.schema_cache import SchemaCache
 from links.sql.schemas.validate import inbox_validator, listed, times_hint
-from links.sql.table import InboxColumns, Table
+from links.sql.tables.table import InboxColumns, Table
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 

@@ -18,7 +18,7 @@ from links.sql.model.statements import QueueSpec, Statements, all_of
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue, key_limit_of, options_of
 from links.sql.schemas.validate import CREATE_OWN_TABLE, Validator
-from links.sql.table import split_name
+from links.sql.tables.table import split_name
 from links.sql.writing.row_replay import restore_row
 from links.waiting import HasWaitingJobs, JobBrowser, JobChange, JobQuery, no_finished_jobs
 from settlement.delivery import Delivery, OutgoingMessage

@@ -16,7 +16,7 @@ from links.sql.model.codec import ClaimedRow, Token, name_of
 from links.sql.model.session import Failure, NoRowsAffected, Result, Session, StatementFailed
 from links.sql.model.statements import Statements
 from links.sql.schemas.prepared import PreparedQueue
-from links.sql.table import Table
+from links.sql.tables.table import Table
 from settlement.sql import EVENTS, AdvisoryLock, ClaimStrategy, Custom, Lease, RowLock
 
 _SETTLEMENT_PARAMETERS: Final = ("id", "token", "attempt", "now", "delay", "group")

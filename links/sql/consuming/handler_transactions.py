@@ -21,7 +21,7 @@ from links.sql.consuming.settle_deadline import SettleDeadline
 from links.sql.consuming.verdicts import lock_lost, transaction_ended, unconfirmed
 from links.sql.model.session import caused_by
 from links.sql.model.timing import TIMING
-from links.sql.table import Table
+from links.sql.tables.table import Table
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
 from settlement.outcomes import UNDONE, Ack, is_ack, per_delivery

@@ -40,7 +40,7 @@ from links.sql.consuming.handler_transactions import (
 from links.sql.consuming.outages import FORGIVEN, wait_until
 from links.sql.inbox.store import InboxStore
 from links.sql.model.session import Failure, Session, SessionError, StatementFailed, is_lock_wait, is_transient
-from links.sql.table import InboxColumns
+from links.sql.tables.table import InboxColumns
 from links.sql.transaction import enter_block
 from links.sql.writing.inbox_ids import MessageId, Unstorable, as_text
 from settlement.delivery import Delivery

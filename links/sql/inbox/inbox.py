@@ -15,8 +15,8 @@ from links.abc import Source
 from links.runtime import redirected, resources_of, trio_function, with_resources
 from links.sql.broker import SqlBroker
 from links.sql.inbox.consumer import Consumer
-from links.sql.inbox_table import InboxTable
 from links.sql.model.arguments import check_handler, check_name
+from links.sql.own_tables.inbox import InboxTable
 from links.sql.transaction import check_isolation
 from links.sql.writing.inbox_ids import MessageId, text_problem
 from settlement.callables import sync_call_problem

@@ -12,7 +12,7 @@ from links.sql.model.session import Failure, Parameters, Session, StatementFaile
 from links.sql.schemas.catalog import Catalog
 from links.sql.schemas.schema_cache import SchemaCache
 from links.sql.schemas.validate import inbox_validator
-from links.sql.table import InboxColumns
+from links.sql.tables.table import InboxColumns
 from links.sql.writing.inbox_ids import Unstorable, length_problem
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound

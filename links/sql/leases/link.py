@@ -30,12 +30,12 @@ from links.sql.consuming.outages import Losses
 from links.sql.consuming.set_aside import Step
 from links.sql.leases.cancelled_members import delete_if_cancelled
 from links.sql.leases.claims import Claim
-from links.sql.leases.fair_claims import FairClaim, FairTurns
-from links.sql.leases.key_turns import KeyTurns
-from links.sql.leases.keyed_claims import KeyedClaim, PageAhead
-from links.sql.leases.late_claims import LateClaims
+from links.sql.leases.keys.fair import FairClaim, FairTurns
+from links.sql.leases.keys.late import LateClaims
+from links.sql.leases.keys.ordered import OrderedClaim, OrderedTurns
+from links.sql.leases.keys.search import KeyedClaim, PageAhead
+from links.sql.leases.keys.turns import KeyTurns
 from links.sql.leases.lost_claims import LostClaims
-from links.sql.leases.ordered_claims import OrderedClaim, OrderedTurns
 from links.sql.leases.releases import LeaseReleases
 from links.sql.leases.renewals import LeaseRenewals
 from links.sql.leases.rows import LeasedRow, LeasedRows, State, row_of

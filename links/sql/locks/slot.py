@@ -60,7 +60,7 @@ from links.sql.locks.holder import LockHolder
 from links.sql.locks.progress import Progress
 from links.sql.model.codec import ClaimedRow
 from links.sql.model.timing import TIMING, backoff
-from links.sql.table import Table
+from links.sql.tables.table import Table
 from settlement.delivery import Delivery
 from settlement.sql import SettlementAction
 

@@ -20,7 +20,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 import attrs
 
 from links.abc import Received
-from links.sql.table import Table, fields_of
+from links.sql.tables.table import Table, fields_of
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, Delivery, new_delivery
 from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, FailureRecord, with_worker, worker_text

@@ -7,10 +7,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
-from links.sql.layout import ColumnLayout, IndexLayout, Layout
 from links.sql.model.schema import Column, TableSchema
-from links.sql.roles import ROLES, declarations
-from links.sql.table import InboxColumns, OutboxTable, Table, split_name, takes_part_in_sets
+from links.sql.tables.layout import ColumnLayout, IndexLayout, Layout
+from links.sql.tables.roles import ROLES, declarations
+from links.sql.tables.table import InboxColumns, OutboxTable, Table, split_name, takes_part_in_sets
 
 Name: TypeAlias = Sequence[str]
 """The parts of a table's name: the schema, if any, and the table."""

@@ -16,7 +16,7 @@ from links.sql.model.ddl import LIMIT_KEY, LIMIT_NEXT_AT, LIMIT_QUEUE
 from links.sql.model.key_statements import KeyStatements
 from links.sql.model.session import Query, Result, Session
 from links.sql.model.statements import KeyLimit, Statements
-from links.sql.table import split_name
+from links.sql.tables.table import split_name
 from settlement.key_limits import Allowance, KeyUse, allowance, pace_of
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound

@@ -12,8 +12,8 @@ import attrs
 
 from links.sql.model.codec import as_base64
 from links.sql.model.session import Failure, StatementFailed
-from links.sql.table import Table, time_format
-from links.sql.times import TimeFormat, wall_clock
+from links.sql.tables.table import Table, time_format
+from links.sql.tables.times import TimeFormat, wall_clock
 
 C = TypeVar("C", bound="Column")
 

@@ -18,7 +18,7 @@ from links.sql.model.causes import PATTERNS
 from links.sql.model.codec import ClaimedRow, cause_member
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Parameters, Query, StatementFailed
-from links.sql.table import Table, defaults_of
+from links.sql.tables.table import Table, defaults_of
 from settlement.failures import FailureRecord
 from settlement.limits import Limit
 from settlement.sets import PARKED_BEYOND

@@ -19,10 +19,10 @@ from links.sql.mysql.errors import NO_SUCH_TABLE, code_of
 from links.sql.mysql.read_only import IS_READ_ONLY
 from links.sql.mysql.session import MysqlSession, literal
 from links.sql.mysql.statements import Index, MysqlColumn, MysqlSchema, MysqlStatements, MysqlTime, sorted_by
-from links.sql.roles import ROLES, declarations
 from links.sql.schemas.catalog import GRANT, NOT_UNIQUE, Catalog, composite_key_problem
 from links.sql.schemas.validate import times_hint
-from links.sql.table import Table, split_name
+from links.sql.tables.roles import ROLES, declarations
+from links.sql.tables.table import Table, split_name
 
 _INTEGER_TYPES: Final = {"tinyint", "smallint", "mediumint", "int", "bigint"}
 _TEXT_TYPES: Final = {"char", "varchar", "tinytext", "text", "mediumtext", "longtext", "enum", "set", "json", "uuid"}

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar, Final
 
-from links.sql.layout import IndexLayout
 from links.sql.model.ddl import Ddl, IndexSpec, Name
-from links.sql.table import MAX_INBOX_ID
+from links.sql.tables.layout import IndexLayout
+from links.sql.tables.table import MAX_INBOX_ID
 from settlement.delivery import MAX_UNIQUE_KEY
 
 MAX_NAME: Final = 64

@@ -13,7 +13,7 @@ from links.errors import LinkError
 from links.sql.connections.mutexes import SessionMutex
 from links.sql.connections.runner import run_blocking
 from links.sql.dialect import Dialect, Store
-from links.sql.django_tests import Address
+from links.sql.django.while_testing import Address
 from links.sql.model.session import Result, SessionError
 from links.sql.model.statements import QueueSpec
 from links.sql.mysql.catalog import MysqlCatalog
@@ -24,7 +24,7 @@ from links.sql.mysql.session import MysqlSession, literal
 from links.sql.mysql.statements import AdvisoryStatements, LeaseStatements, MysqlStatements
 from links.sql.mysql.url import parse
 from links.sql.schemas.prepared import PreparedQueue
-from links.sql.table import split_name
+from links.sql.tables.table import split_name
 from settlement.sql import AdvisoryLock, Lease, RowLock
 
 

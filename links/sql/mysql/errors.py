@@ -7,8 +7,8 @@ from typing import Final, cast
 
 import pymysql
 
+from links.base.extras import install_command
 from links.errors import ConnectionBroken, LinkRefused
-from links.extras import install_command
 from links.sql.connections.credentials import HIDDEN_DETAILS
 from links.sql.model.session import Failure
 from links.sql.mysql.url import MysqlUrl

@@ -26,7 +26,7 @@ from links.sql.mysql.errors import classify, code_of
 from links.sql.mysql.session import MysqlSession, longest_query
 from links.sql.mysql.shared_writes import MysqlSharedWrites
 from links.sql.mysql.statements import FIRST_TIMESTAMP, MysqlSchema, MysqlTime, MysqlUnixTime
-from links.sql.table import InboxColumns, Table, split_name, time_format
+from links.sql.tables.table import InboxColumns, Table, split_name, time_format
 from links.sql.writing.inserter import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, When, unknown_id
 from links.sql.writing.recorder import Recorder
 from links.sql.writing.size_limits import SizeLimit, stored_size

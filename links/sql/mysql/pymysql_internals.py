@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import pymysql
 
-from links.extras import unsupported_version
+from links.base.extras import unsupported_version
 
 _FOREVER: Final = 2_000_000.0
 """Nearly the longest timeout of a socket, in seconds. None would make it blocking, which its duplicates can undo."""

@@ -14,7 +14,7 @@ from links.sql.model.statements import all_of
 from links.sql.mysql.ddl import DDL
 from links.sql.mysql.session import MysqlSession
 from links.sql.mysql.statements import MysqlSchema
-from links.sql.table import Table
+from links.sql.tables.table import Table
 from links.sql.writing.inserter import Binding, NewRow, SharedWrites, column_for
 from links.sql.writing.unique_keys import KeyAction
 

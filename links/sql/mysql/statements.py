@@ -28,8 +28,8 @@ from links.sql.model.session import Parameters, Query
 from links.sql.model.statements import QueueSpec, Statements, all_of
 from links.sql.mysql.ddl import DDL
 from links.sql.mysql.keys import MysqlKeys
-from links.sql.table import keys_take_turns
-from links.sql.times import TimeFormat, to_micros
+from links.sql.tables.table import keys_take_turns
+from links.sql.tables.times import TimeFormat, to_micros
 from settlement.sql import SettlementAction, cause_of
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from links.sql.model.session import Query, Row
 from links.sql.mysql.ddl import DDL
-from links.sql.table import split_name
+from links.sql.tables.table import split_name
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 

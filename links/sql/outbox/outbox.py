@@ -20,7 +20,6 @@ from links.abc import Publisher, log
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, OperationFailed, PublishNotAccepted
 from links.runtime import on_either_loop, trio_function
 from links.sql.broker import SqlBroker
-from links.sql.connection_types import Awaited, Blocking
 from links.sql.connections.mutexes import OutboxMutex
 from links.sql.inserting import application_row, check_style, insert_row
 from links.sql.model.arguments import check_name
@@ -29,8 +28,9 @@ from links.sql.outbox.republish_backoff import RepublishBackoff
 from links.sql.outbox.store import RECEIPTS, OutboxStore, Record, RecordContent, fingerprint_header
 from links.sql.outbox.tracking import Tracking
 from links.sql.publisher import check_inserted
-from links.sql.table import OutboxTable, script
+from links.sql.tables.table import OutboxTable, script
 from links.sql.transaction import SqlConnection
+from links.sql.writing.connection_types import Awaited, Blocking
 from links.sql.writing.inserter import ApplicationRow, Style
 from links.sql.writing.publish import Insert, NewMessage
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message

@@ -27,7 +27,7 @@ from links.sql.model.statements import all_of
 from links.sql.schemas.catalog import Catalog
 from links.sql.schemas.schema_cache import cached_schema
 from links.sql.schemas.validate import Validator
-from links.sql.table import OutboxTable
+from links.sql.tables.table import OutboxTable
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 

@@ -42,7 +42,7 @@ from links.sql.model.arguments import check_handler, check_name
 from links.sql.model.codec import name_of
 from links.sql.model.timing import TIMING
 from links.sql.outbox.store import OutboxStore, RecordContent, fingerprint_header, receipt_for
-from links.sql.table import OutboxTable
+from links.sql.tables.table import OutboxTable
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import Ended, FinalStatus
 from settlement.outcomes import SKIPPED, Ack, Drop, Outcome, Retry, RetryAfter

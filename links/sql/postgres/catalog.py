@@ -20,9 +20,9 @@ from links.sql.postgres.statements import (
     PostgresSchema,
     PostgresTime,
 )
-from links.sql.roles import declarations
 from links.sql.schemas.catalog import NOT_UNIQUE, Catalog, Shape, composite_key_problem
-from links.sql.table import Table, defaults_of, split_name
+from links.sql.tables.roles import declarations
+from links.sql.tables.table import Table, defaults_of, split_name
 
 _EXACT_TEXT_TYPES: Final = frozenset({"name", "text", "varchar"})
 _TEXT_TYPES: Final = _EXACT_TEXT_TYPES | JSON_TYPES | {"bpchar", "citext"}

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import ClassVar, Final
 
 from links.sql.model.ddl import Ddl, IndexSpec, Name
-from links.sql.table import split_name
+from links.sql.tables.table import split_name
 
 MAX_NAME: Final = 63
 """The length in bytes at which PostgreSQL silently truncates an identifier."""

@@ -16,7 +16,7 @@ from links.sql.connections.mutexes import SessionMutex
 from links.sql.connections.notifier import Consumers, Notifier
 from links.sql.connections.runner import Runner
 from links.sql.dialect import Dialect, Store
-from links.sql.django_tests import Address
+from links.sql.django.while_testing import Address
 from links.sql.model.session import Result
 from links.sql.model.statements import QueueSpec
 from links.sql.model.timing import TIMING

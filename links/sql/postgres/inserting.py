@@ -20,7 +20,7 @@ from links.sql.postgres.notify_gate import gated_notification
 from links.sql.postgres.session import PostgresSession
 from links.sql.postgres.shared_writes import PostgresSharedWrites
 from links.sql.postgres.statements import TRANSACTION_START, PostgresColumn, PostgresSchema, PostgresTime
-from links.sql.table import InboxColumns, Table, only_payloads_differ, split_name, time_format
+from links.sql.tables.table import InboxColumns, Table, only_payloads_differ, split_name, time_format
 from links.sql.writing.inserter import (
     ApplicationRow,
     Binding,

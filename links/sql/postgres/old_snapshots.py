@@ -32,7 +32,7 @@ from links.sql.model.timing import TIMING, pace
 from links.sql.postgres.session import PostgresSession
 from links.sql.postgres.statements import PostgresStatements, with_limit
 from links.sql.schemas.prepared import PreparedQueue
-from links.sql.table import keys_take_turns
+from links.sql.tables.table import keys_take_turns
 
 _MANY_ENTRIES: Final = 5000
 """A claim that reads this many index entries before its first row is slow."""

@@ -18,7 +18,7 @@ from typing import Any, Final
 import psycopg
 from psycopg import pq
 
-from links.extras import unsupported_version
+from links.base.extras import unsupported_version
 
 __all__ = [
     "TOO_MANY_RESULTS",

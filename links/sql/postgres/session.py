@@ -60,7 +60,7 @@ from links.sql.postgres.prepared_poll import PreparedPoll
 from links.sql.postgres.psycopg_internals import Adapters, Ready, Wait, error_of
 from links.sql.postgres.trio_connection import TrioConnection, dispatch_notifications, flush
 from links.sql.postgres.url import PostgresUrl
-from links.sql.table import split_name
+from links.sql.tables.table import split_name
 
 _OLDEST: Final = 120000
 """The oldest supported server version, as libpq numbers it. PostgreSQL 12 added MATERIALIZED."""

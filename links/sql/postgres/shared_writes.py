@@ -26,7 +26,7 @@ from links.sql.model.statements import all_of
 from links.sql.postgres.ddl import DDL
 from links.sql.postgres.session import PostgresSession
 from links.sql.postgres.statements import PostgresColumn, PostgresSchema
-from links.sql.table import Table
+from links.sql.tables.table import Table
 from links.sql.writing.inserter import Binding, NewRow, SharedWrites, column_for
 from links.sql.writing.unique_keys import KeyAction, Now, UniqueKeySql
 

@@ -26,7 +26,7 @@ from links.sql.model.schema import Column, TableSchema, TimeCodec
 from links.sql.model.session import Parameters, Query
 from links.sql.model.statements import KeyLimit, MovedRow, MoveStatements, QueueSpec, Statements, all_of
 from links.sql.postgres.ddl import DDL
-from links.sql.times import TimeFormat, to_micros, wall_clock
+from links.sql.tables.times import TimeFormat, to_micros, wall_clock
 from settlement.failures import PLACE_HEADER
 from settlement.sql import CAUSE_HEADER
 

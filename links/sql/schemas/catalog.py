@@ -10,7 +10,7 @@ from links.sql.model.ddl import Ddl, IndexSpec
 from links.sql.model.schema import Column, ForeignKey, TableSchema
 from links.sql.model.session import Parameters, Query, Result, Session, StatementFailed
 from links.sql.model.statements import QueueSpec, Statements
-from links.sql.table import Table, split_name
+from links.sql.tables.table import Table, split_name
 
 N = TypeVar("N", bound=Session)
 S = TypeVar("S", bound=TableSchema[Any])

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from links.job import Job
-from links.sql.jobs import place_of
-from links.sql.table import Table
+from links.sql.tables.jobs import place_of
+from links.sql.tables.table import Table
 
 
 def table_and_group(given: Table[Any] | Job[Any], group: str | None = None) -> tuple[Table[Any], str | None]:

@@ -17,7 +17,7 @@ from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Session, StatementFailed
 from links.sql.schemas.catalog import Catalog
 from links.sql.schemas.validate import CREATE_TABLE, taken_name_problem
-from links.sql.table import Table
+from links.sql.tables.table import Table
 
 K = TypeVar("K")
 T = TypeVar("T")

@@ -18,10 +18,10 @@ from links.sql.model.ddl import claim_index, member_indexes, order_indexes
 from links.sql.model.schema import Column, ForeignKey, TableSchema
 from links.sql.model.session import Failure, Parameters, Session, StatementFailed
 from links.sql.model.statements import QueueSpec, Statements, key_columns, no_unique_index
-from links.sql.roles import ROLES
 from links.sql.schemas.catalog import GRANT, Catalog
-from links.sql.table import InboxColumns, OutboxTable, Table, fields_of, keys_take_turns, split_name, time_format
-from links.sql.times import parse_format
+from links.sql.tables.roles import ROLES
+from links.sql.tables.table import InboxColumns, OutboxTable, Table, fields_of, keys_take_turns, split_name, time_format
+from links.sql.tables.times import parse_format
 from settlement.delivery import MAX_UNIQUE_KEY
 from settlement.policy import Policy
 from settlement.sql import AdvisoryLock

@@ -21,7 +21,7 @@ from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Query, Session, StatementFailed
 from links.sql.sets.statements import AT_ONCE, LIST_HAS_GROWN, Listed, SetStatements
 from links.sql.sets.tables import has_reappeared, read_statements
-from links.sql.table import Table, split_name
+from links.sql.tables.table import Table, split_name
 from settlement.delivery import Delivery
 
 T = TypeVar("T")

@@ -13,7 +13,7 @@ from links.sql.model.session import Failure, Session, StatementFailed
 from links.sql.schemas.catalog import Catalog
 from links.sql.schemas.validate import CREATE_OWN_TABLE, Validator
 from links.sql.sets.statements import Listed, SetStatements
-from links.sql.table import Table, split_name
+from links.sql.tables.table import Table, split_name
 
 # ruff: noqa: S608 -- identifiers are quoted
 

@@ -17,13 +17,13 @@ from links.errors import OperationFailed
 from links.sql.model.schema import Column, ForeignKey
 from links.sql.model.session import Parameters, Result, StatementFailed
 from links.sql.model.statements import Statements, all_of
-from links.sql.roles import ROLES, declarations
 from links.sql.schemas.catalog import NOT_UNIQUE, Catalog
 from links.sql.schemas.validate import times_hint
 from links.sql.sqlite.ddl import DDL, DEFAULTS
 from links.sql.sqlite.session import SqliteSession
 from links.sql.sqlite.statements import NOT_A_TIME, TIMES, SqliteColumn, SqliteSchema, quote
-from links.sql.table import Table, split_name
+from links.sql.tables.roles import ROLES, declarations
+from links.sql.tables.table import Table, split_name
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 

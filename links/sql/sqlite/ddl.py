@@ -6,9 +6,9 @@ import re
 from collections.abc import Mapping
 from typing import ClassVar, Final
 
-from links.sql.layout import IndexLayout
 from links.sql.model.ddl import Ddl, IndexSpec, Name
 from links.sql.sqlite.statements import TIMES
+from links.sql.tables.layout import IndexLayout
 
 _PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _KEYWORDS = """ABORT ACTION ADD AFTER ALL ALTER ALWAYS ANALYZE AND AS ASC ATTACH AUTOINCREMENT BEFORE BEGIN BETWEEN BY

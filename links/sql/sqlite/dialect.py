@@ -14,7 +14,7 @@ from links.errors import LinkRefused
 from links.sql.connections.executor import Executor
 from links.sql.connections.notifier import Consumers
 from links.sql.dialect import Dialect, Store
-from links.sql.django_tests import Address
+from links.sql.django.while_testing import Address
 from links.sql.model.statements import QueueSpec
 from links.sql.schemas.prepared import PreparedQueue
 from links.sql.sqlite.catalog import SqliteCatalog, canonical_name

@@ -18,7 +18,7 @@ from links.sql.model.session import PLACEHOLDER, Parameters, ProxyConnection, Re
 from links.sql.sqlite.catalog import SqliteCatalog
 from links.sql.sqlite.session import SqliteSession
 from links.sql.sqlite.statements import CLOCKS, TIMES, SqliteSchema, quote, time_codec
-from links.sql.table import InboxColumns, Table, split_name, time_format
+from links.sql.tables.table import InboxColumns, Table, split_name, time_format
 from links.sql.writing.inserter import (
     ApplicationRow,
     Binding,

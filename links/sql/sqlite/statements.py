@@ -23,7 +23,7 @@ from links.sql.model.key_statements import KeyStatements
 from links.sql.model.schema import Column, TableSchema, TimeCodec
 from links.sql.model.session import Parameters, StatementFailed
 from links.sql.model.statements import QueueSpec, Statements, all_of
-from links.sql.times import TimeFormat, to_micros, wall_clock
+from links.sql.tables.times import TimeFormat, to_micros, wall_clock
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 

@@ -23,7 +23,7 @@ from links.sql.model.once import warn_once
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Session
 from links.sql.schemas.catalog import Catalog
-from links.sql.table import Table
+from links.sql.tables.table import Table
 
 NEAR: Final = 1_000_000
 """A sequence is expected to reach the ids that are less than this far ahead of it."""

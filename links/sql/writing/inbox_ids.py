@@ -7,7 +7,7 @@ from uuid import UUID
 
 from links.sql.model.schema import Column
 from links.sql.model.session import StatementFailed
-from links.sql.table import MAX_INBOX_ID
+from links.sql.tables.table import MAX_INBOX_ID
 
 MessageId: TypeAlias = str | bytes | int | UUID | None
 _MAX_INTEGER_BITS: Final = 1024

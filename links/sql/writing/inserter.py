@@ -19,8 +19,8 @@ from links.sql.connections.runner import BlockScoped, run_blocking
 from links.sql.model.schema import Column
 from links.sql.model.session import Parameters, ProxyConnection, Result
 from links.sql.model.statements import no_unique_index
-from links.sql.table import Table, defaults_of, split_name
-from links.sql.times import NOW
+from links.sql.tables.table import Table, defaults_of, split_name
+from links.sql.tables.times import NOW
 from links.sql.writing.known_tables import Facts, facts_of, forgetting
 from links.sql.writing.set_listing import SetListing, needs_set_listing
 from links.sql.writing.size_limits import SizeLimit, may_be_too_large, stored_size

@@ -37,7 +37,7 @@ from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Row, Session, StatementFailed
 from links.sql.schemas.prepared import retrying, row_exists
 from links.sql.schemas.validate import unique_key_problem
-from links.sql.table import Table
+from links.sql.tables.table import Table
 from links.sql.writing.inserter import Binding, NewRow, SharedWrites, column_for, insert_suppressed
 from links.sql.writing.publish import (
     MAX_MERGED_BYTES,

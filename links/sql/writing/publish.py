@@ -12,7 +12,6 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
 from links.errors import PublishNotAccepted
-from links.sql.ids import new_id
 from links.sql.model.bad_rows import isolate
 from links.sql.model.codec import dump_headers, load_row
 from links.sql.model.operation import Lane, Merged, Operation
@@ -22,8 +21,9 @@ from links.sql.schemas.catalog import Catalog
 from links.sql.schemas.prepared import check_cause, retrying
 from links.sql.schemas.schema_cache import cached_schema
 from links.sql.schemas.validate import times_hint
-from links.sql.table import Table
-from links.sql.times import NOW
+from links.sql.tables.ids import new_id
+from links.sql.tables.table import Table
+from links.sql.tables.times import NOW
 from links.sql.writing.explicit_ids import ExplicitIds
 from links.sql.writing.inserter import (
     FromNow,

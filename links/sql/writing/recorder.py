@@ -16,7 +16,7 @@ from links.sql.model.session import NO_PARAMETERS, Parameters, Result, Session
 from links.sql.model.statements import all_of
 from links.sql.schemas.catalog import Catalog
 from links.sql.schemas.validate import Validator
-from links.sql.table import InboxColumns
+from links.sql.tables.table import InboxColumns
 from links.sql.writing.inbox_ids import length_problem
 from links.sql.writing.inserter import Inserter
 

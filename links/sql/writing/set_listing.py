@@ -16,7 +16,7 @@ import attrs
 
 from links.errors import PublishNotAccepted
 from links.sql.model.ddl import CLOSING_JOBS, LISTED_KIND, LISTED_NAME, MEMBERS, in_schema_of, set_listing_of
-from links.sql.table import Table, split_name
+from links.sql.tables.table import Table, split_name
 from links.sql.writing.unique_keys import Run
 from settlement.sets import second_closing_job
 

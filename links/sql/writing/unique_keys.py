@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias
 from links.errors import OperationFailed, PublishNotAccepted
 from links.sql.model.session import Parameters, Query, Result
 from links.sql.model.statements import all_of, key_columns
-from links.sql.table import Table, split_name
+from links.sql.tables.table import Table, split_name
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 

@@ -240,7 +240,7 @@ async def test_an_asyncio_handler_without_a_loop_is_refused_and_uses_no_attempt(
 
 @pytest.mark.parametrize("ending", ["within", "grace"])
 def test_a_call_that_a_blocked_loop_never_began_uses_no_attempt(broker, ending, monkeypatch):
-    monkeypatch.setattr("actors.portal.handler_tasks._REPORT_BLOCKED_AFTER", 0.01)
+    monkeypatch.setattr("actors.calling.asyncio_tasks._REPORT_BLOCKED_AFTER", 0.01)
     calls, reported, returned = [], threading.Event(), threading.Event()
 
     async def handle(delivery):

@@ -10,7 +10,7 @@ import trio
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from actors import Runtime, Subscription, open_runtime
-from actors.supervision import stored_delay_relay
+from actors.delivery import stored_delay_relay
 from links.amqp import AmqpPublisher
 from links.amqp.consuming.link import AmqpLink
 from links.amqp.engine.events import Condition

@@ -68,7 +68,7 @@ async def test_text_payload_column_is_refused(database: str) -> None:
 
 
 async def test_database_outage_blocks_only_delayed_messages(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("actors.supervision.publishing.SLOW", 0.2)
+    monkeypatch.setattr("actors.delivery.publishing.SLOW", 0.2)
     tables = PostgresTables(database).create()
     server = EmbeddedBroker()
     handler = Handler({b"late": [RetryAfter(0.1)]})

@@ -102,7 +102,7 @@ async def test_the_rest_of_a_batch_goes_first_where_every_wait_is_short(backend,
 @backends("postgres advisory", "postgres row lock")
 async def test_a_search_for_blocked_rows_continues_where_it_ran_out_of_time(backend, monkeypatch) -> None:
     shorten_retry_delays(monkeypatch)
-    monkeypatch.setattr("actors.session.settler.LONGEST_WAIT", 0.1)
+    monkeypatch.setattr("actors.delivery.settler.LONGEST_WAIT", 0.1)
     monkeypatch.setattr(TIMING, "blocked_search", 0.3)  # each blocked part takes 10 ms
     backend.add(*[b"bad", b"x"] * 32)
     make_settlements_need_gates(backend, "trigger")

@@ -29,7 +29,7 @@ def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TIMING, "unsettled_first", 0.05)
     monkeypatch.setattr(TIMING, "skip_longest", 0.2)
     monkeypatch.setattr(TIMING, "refused_ack", 0.2)
-    monkeypatch.setattr("actors.session.settler.FIRST_WAIT", 0.05)
+    monkeypatch.setattr("actors.delivery.settler.FIRST_WAIT", 0.05)
     monkeypatch.setattr("actors.reporting.handler_problems._STEADY", 0.1)
     monkeypatch.setattr("actors.reporting.handler_problems._IDLE", 2.0)
 

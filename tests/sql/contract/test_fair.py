@@ -10,7 +10,7 @@ import trio
 
 from actors import App, Job
 from links.sql import SqlBroker, Table
-from links.sql.leases.key_turns import KeyTurns
+from links.sql.leases.keys.turns import KeyTurns
 from links.sql.model.key_statements import KeyStatements
 from links.sql.model.session import StatementFailed
 from links.sql.model.timing import TIMING
@@ -80,7 +80,7 @@ async def test_three_workers_finish_every_message_once_through_every_outcome(sit
 @pytest.mark.costly
 async def test_a_flood_gets_one_turn_in_each_round_and_needs_no_poll(site, monkeypatch, others, depth):
     # If that time ran out in the middle of a round, the keys before it would get one turn more.
-    monkeypatch.setattr("links.sql.leases.fair_claims._WITHOUT_SEARCH", 0)
+    monkeypatch.setattr("links.sql.leases.keys.fair._WITHOUT_SEARCH", 0)
     keys = [f"k{number:02}" for number in range(others)]
     await publish(site, *(f"flood/{n}" for n in range(60)), *(f"{key}/{n}" for key in keys for n in range(depth)))
     app, seen = recording(site)
@@ -203,7 +203,7 @@ async def test_any_text_is_a_key(site):
 
 @everywhere
 async def test_many_keys_with_only_delayed_rows_are_not_searched_for_each_message(site, monkeypatch):
-    monkeypatch.setattr("links.sql.leases.key_laps._PAUSE_FACTOR", 1e9)
+    monkeypatch.setattr("links.sql.leases.keys.laps._PAUSE_FACTOR", 1e9)
     monkeypatch.setattr(TIMING, "between_laps", NEVER)
     await publish(site, *(f"k30x/{n}" for n in range(40)), *(message(f"k{n:02}/0", NEVER) for n in range(60)))
     pages = record_calls(monkeypatch, KeyTurns, "page_read")
@@ -219,7 +219,7 @@ async def test_many_keys_with_only_delayed_rows_are_not_searched_for_each_messag
 
 @everywhere
 async def test_a_few_busy_keys_need_no_search_for_each_message(site, monkeypatch):
-    monkeypatch.setattr("links.sql.leases.fair_claims._WITHOUT_SEARCH", NEVER)
+    monkeypatch.setattr("links.sql.leases.keys.fair._WITHOUT_SEARCH", NEVER)
     monkeypatch.setattr(KeyStatements, "PAGE", 128)  # On MySQL, a page's size also limits the rows that it reads.
     await publish(site, *(f"{key}/{n}" for n in range(30) for key in "ab"))
     pages = record_calls(monkeypatch, KeyTurns, "page_read")

@@ -7,7 +7,7 @@ from actors import App, Job
 from links.sql import SqlBroker, Table
 from links.sql.consuming import look_ahead, polling
 from links.sql.consuming.merged_poll import MergedPoll
-from links.sql.leases.ordered_claims import OrderedClaim
+from links.sql.leases.keys.ordered import OrderedClaim
 from links.sql.model.statements import QueueSpec
 from tests.support.sql_variants import backends, record_calls
 from tests.support.waiting import until

@@ -31,8 +31,8 @@ INNER = Job("inner_set", str, closing=True, member=True)
 
 @pytest.fixture(autouse=True)
 def frequent_sweeps(monkeypatch):
-    monkeypatch.setattr("actors.session.closing.pause_after_sweep", lambda _: 0)
-    monkeypatch.setattr("actors.session.closing.SPACING", 0.05)
+    monkeypatch.setattr("actors.sets.pause_after_sweep", lambda _: 0)
+    monkeypatch.setattr("actors.sets.SPACING", 0.05)
 
 
 def app_on(site, *jobs):
@@ -407,7 +407,7 @@ async def test_names_are_compared_exactly(site):
 
 @everywhere
 async def test_a_member_wakes_its_set_without_a_sweep_or_knowing_the_closing_job(site, monkeypatch):
-    monkeypatch.setattr("actors.session.closing.pause_after_sweep", lambda _: 3600)
+    monkeypatch.setattr("actors.sets.pause_after_sweep", lambda _: 3600)
     await create(site, PART, CLOSE)
     with site.connection() as connection:
         for name in ("acked", "dead"):

@@ -15,8 +15,8 @@ from links.runtime import with_key_limit
 from links.sql import SqlBroker
 from links.sql.connections.submissions import Call, Submission
 from links.sql.consuming.claims import ClaimRequest
-from links.sql.leases.fair_claims import FairClaim, FairTurns
-from links.sql.leases.key_turns import KeyTurns
+from links.sql.leases.keys.fair import FairClaim, FairTurns
+from links.sql.leases.keys.turns import KeyTurns
 from links.sql.leases.link import LeaseLink
 from links.sql.model.key_statements import KeyStatements
 from links.sql.model.timing import TIMING
@@ -50,7 +50,7 @@ def no_missed_turns(monkeypatch):
 @pytest.fixture
 def only_one_lap(monkeypatch):
     """After a lap has met a page of keys that wait, no other begins."""
-    monkeypatch.setattr("links.sql.leases.key_laps._PAUSE_FACTOR", 1e9)
+    monkeypatch.setattr("links.sql.leases.keys.laps._PAUSE_FACTOR", 1e9)
     monkeypatch.setattr(TIMING, "between_laps", NEVER)
 
 
@@ -254,7 +254,7 @@ async def test_a_message_whose_claims_are_all_late_starts_among_others_that_are_
 async def test_a_claim_whose_rows_must_start_leaves_the_rest_of_its_search_to_the_next(site, monkeypatch):
     await publish(site, "a/0", "z/0")
     await add_keys_that_wait(site, 20)
-    monkeypatch.setattr("links.sql.leases.fair_claims._GRACE_FOR_SEARCH", 0)
+    monkeypatch.setattr("links.sql.leases.keys.fair._GRACE_FOR_SEARCH", 0)
 
     async with limited_link(site, ONE) as link:
         assert [each.delivery.key for each in await link.receive(5)] == ["a"]

@@ -70,7 +70,7 @@ async def test_an_outcome_is_settled_after_a_renewal_whose_reply_was_lost(site, 
         job = leased_job(broker, 600)
         renewals = iter([1.0])
         monkeypatch.setattr(job.source, "renewal", lambda: next(renewals, 200.0))
-        monkeypatch.setattr("actors.session.lease_keeper._RETRY_INTERVAL", 200.0)
+        monkeypatch.setattr("actors.delivery.lease_keeper._RETRY_INTERVAL", 200.0)
         app = App(broker)
         lose_the_reply_to_a_renewal(network, monkeypatch)
 

@@ -13,8 +13,8 @@ import trio
 from actors import BatchSubscription, Subscription, open_runtime
 from links.errors import LinkRefused, PublishNotAccepted
 from links.sql import Lease, SqlBroker, Table, insert, replace, transaction
-from links.sql.leases.key_turns import KeyTurns
-from links.sql.leases.ordered_claims import OrderedTurns
+from links.sql.leases.keys.ordered import OrderedTurns
+from links.sql.leases.keys.turns import KeyTurns
 from links.sql.model.key_statements import KeyStatements
 from links.sql.model.timing import TIMING
 from settlement import Ack, DeadLetter, Drop, OutgoingMessage, Policy, Retry, RetryAfter
@@ -243,7 +243,7 @@ async def test_leases_left_by_an_unordered_consumer_are_taken_over_one_at_a_time
 @pytest.mark.parametrize("search", [0.0, 60.0], ids=["interrupted", "in one claim"])
 async def test_many_waiting_keys_are_not_searched_for_each_message(site, monkeypatch, search):
     monkeypatch.setattr(TIMING, "key_search", search)
-    monkeypatch.setattr("links.sql.leases.key_laps._PAUSE_FACTOR", 1e9)
+    monkeypatch.setattr("links.sql.leases.keys.laps._PAUSE_FACTOR", 1e9)
     monkeypatch.setattr(TIMING, "between_laps", NEVER)
     waiting = [f"k{number:02}" for number in range(60)]
     heads = [keyed(f"{key}/0", NEVER) for key in waiting]
@@ -279,7 +279,7 @@ async def test_a_key_that_only_a_search_can_find_is_found_without_a_further_poll
 @everywhere
 async def test_an_idle_table_with_many_keys_that_are_due_later_is_searched_once(site, monkeypatch):
     await publish(site, *(keyed(f"k{number:02}/0", NEVER) for number in range(60)))
-    monkeypatch.setattr("links.sql.leases.key_laps._PAUSE_FACTOR", 0)
+    monkeypatch.setattr("links.sql.leases.keys.laps._PAUSE_FACTOR", 0)
     pages = record_calls(monkeypatch, KeyTurns, "page_read")
     async with consumer(site) as link:
         for _ in range(3):

@@ -33,7 +33,7 @@ every_server = backends("postgres lease", "mariadb lease", "mysql lease")
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
-    monkeypatch.setattr("actors.supervision.pause_follower.INTERVAL", 0.05)
+    monkeypatch.setattr("actors.admission.pauses.INTERVAL", 0.05)
 
 
 @pytest.fixture
@@ -126,7 +126,7 @@ async def test_a_worker_keeps_its_state_while_the_table_is_gone(backend, pauses)
 
 @every_server
 async def test_a_worker_keeps_its_state_while_the_table_is_locked(backend, pauses, monkeypatch):
-    monkeypatch.setattr("actors.supervision.pause_follower.SLOW", 0.2)
+    monkeypatch.setattr("actors.admission.pauses.SLOW", 0.2)
     await pauses.pause(EMAILS)
     app = worker(SqlBroker(url_of(backend)))
     async with app.open(create=True) as runtime:
@@ -149,7 +149,7 @@ async def test_a_worker_does_not_start_behind_a_locked_table(backend, pauses, mo
 
 @every_server
 async def test_an_outage_of_a_database_with_only_the_pauses_stops_no_worker(shop, pauses, monkeypatch):
-    monkeypatch.setattr("actors.supervision.pause_follower.SLOW", 0.2)
+    monkeypatch.setattr("actors.admission.pauses.SLOW", 0.2)
     monkeypatch.setattr(TIMING, "reconnect", 0.2)
     await pauses.pause(EMAILS)
     events = []

@@ -13,8 +13,8 @@ from links.errors import LinkRefused
 from links.memory import MemoryBroker
 from links.runtime import store_behind
 from links.sql import SqlBroker
-from links.sql.admin import limit_rows
 from links.sql.leases.link import LeaseLink
+from links.sql.own_tables import limit_rows
 from settlement import RetryAfter
 from settlement.shares import LimitUse, Request, Wish
 from tests.sql.contract.test_pauses import invoke
@@ -71,7 +71,7 @@ async def test_three_workers_keep_to_a_limit_and_give_their_slots_back(site):
 @pytest.mark.parametrize("has_lost_often", [False, True])
 async def test_of_simultaneous_renewals_none_is_lost(site, has_lost_often, monkeypatch):
     if has_lost_often:
-        monkeypatch.setattr("links.sql.admin.limit_rows._TRIES_WITHOUT_LOCK", 0)
+        monkeypatch.setattr("links.sql.own_tables.limit_rows._TRIES_WITHOUT_LOCK", 0)
     await site.broker().create(site.broker().limits())
 
     async def renew(process):
@@ -255,9 +255,9 @@ async def test_rows_that_a_settlement_has_claimed_are_released_if_a_slow_down_ke
 @pytest.fixture
 def _timeless_gathering(monkeypatch):
     """Keep the passing of time from ending a settlement's wait for others."""
-    monkeypatch.setattr("actors.session.limited_backlog.GATHER", 3600)
-    monkeypatch.setattr("actors.session.limited_backlog.RECENT", 3600)
-    monkeypatch.setattr("actors.supervision.share.FRESH", 3600)
+    monkeypatch.setattr("actors.delivery.limited_backlog.GATHER", 3600)
+    monkeypatch.setattr("actors.delivery.limited_backlog.RECENT", 3600)
+    monkeypatch.setattr("actors.admission.share.FRESH", 3600)
 
 
 @everywhere

@@ -591,7 +591,7 @@ async def test_a_forked_child_does_not_keep_the_lock_of_a_killed_consumer(backen
 async def test_a_link_that_failed_is_healthy_again_without_a_delivery(backend: Backend, monkeypatch) -> None:
     """Another consumer may have taken the backlog meanwhile."""
     set_timing(monkeypatch, reconnect=0.1)
-    monkeypatch.setattr("actors.session.link_actor.HEALTHY_AFTER", 3600.0)
+    monkeypatch.setattr("actors.delivery.link_actor.HEALTHY_AFTER", 3600.0)
     failing = True
 
     async def refresh(queue, session, original=PreparedQueue.refresh, **options):

@@ -15,7 +15,7 @@ import pytest
 
 from links.sql import Table
 from links.sql.model.codec import _row_factory
-from links.sql.table import fields_of
+from links.sql.tables.table import fields_of
 from tests.support.row_classes import Attrs, Data, amounts, struct
 
 

@@ -42,7 +42,7 @@ def serving(tables: MysqlTables, claim: ClaimStrategy, handler: Any, policy: Pol
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TIMING, "unsettled_first", 0.05)
-    monkeypatch.setattr("actors.session.settler.FIRST_WAIT", 0.05)
+    monkeypatch.setattr("actors.delivery.settler.FIRST_WAIT", 0.05)
     monkeypatch.setattr(TIMING, "refused_ack", 0.5)
 
 

@@ -1,0 +1,222 @@
+"""The share keeper: the actor that renews the shares of one limit without keys, for all the jobs of a runtime.
+
+It renews about four times a second while a job has work, or twice while the shares stay as they are. It renews sooner
+if a job can get more or give something back, and not at all while the jobs are idle. Only one renewal is under way at a
+time.
+
+Mailbox: `hurry` and `slow_down`, which never block. Several of them merge into one renewal.
+
+Restart rule: after any failure of the store, the renewal is repeated for as long as the runtime runs, and the jobs are
+degraded meanwhile. Their shares go stale, so they start nothing. Any other error stops the runtime.
+
+Cancellation: deferred until `finish`, because a cancelled handler in a thread keeps its slot.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+import attrs
+import trio
+
+from actors.admission.limits import Admission
+from actors.admission.share import FRESH, Share
+from links.abc import ConnectionState, log
+from links.base.background import if_slow
+from links.errors import LinkError
+from links.limit_store import LimitStore, Renewal
+from links.runtime import connection_of
+from settlement.limits import Limit
+from settlement.shares import EXPIRY, TICK, Grant, Request, holder_name
+from settlement.spacing import AnswerTimes
+
+__all__ = ["ShareKeeper", "StoreCheck", "keepers_of"]
+
+SLOW: Final = 2.0
+"""The seconds after which an unfinished renewal degrades the jobs."""
+STEADY_TICK: Final = 0.5
+"""The seconds between two renewals while all shares are steady. The rest of `FRESH` is left for the renewal itself."""
+_LEAD_DECAY: Final = 0.8
+
+
+@attrs.frozen
+class StoreCheck:
+    """The part of start-up that concerns a store of limits.
+
+    Attributes:
+        store: The store.
+    """
+
+    store: LimitStore
+
+    async def check(self) -> None:
+        """Raise `LinkRefused` if the store is unusable, and otherwise tidy it. Cancellation: no limit is affected."""
+        await self.store.check()
+        with suppress(LinkError):  # The next worker to start tries again.
+            await self.store.tidy()
+
+
+def keepers_of(jobs: Iterable[tuple[Admission, LimitStore | None]]) -> list[ShareKeeper]:
+    """Create a keeper for each limit without keys that these jobs have, and connect it to them."""
+    process = secrets.token_hex(6)
+    keepers: dict[str, ShareKeeper] = {}
+    for admission, store in jobs:
+        if store is None:
+            continue
+        for share in admission.shares:
+            name = share.limit.name
+            if name not in keepers:
+                keepers[name] = ShareKeeper(share.limit, store)
+            keepers[name].add(holder_name(process, admission.recorder.subscription), admission, share)
+    return [*keepers.values()]
+
+
+class ShareKeeper:
+    """Renews the shares of `limit` in `store`."""
+
+    def __init__(self, limit: Limit, store: LimitStore) -> None:
+        self.limit = limit
+        self.store = store
+        self._operation = f"renewing the share of limit {limit.name!r}"
+        self._holders: dict[str, tuple[Admission, Share]] = {}
+        self._scope = trio.CancelScope(shield=True)
+        self._wait = trio.CancelScope()
+        """The scope of the wait for the next renewal."""
+        self._renewed_at = -math.inf
+        """When the latest renewal began."""
+        self._lead = 0.0
+        """The longest that an answer has recently taken, from the reading of the limit's state."""
+        self._answers = AnswerTimes()
+        self._unwritten_until = -math.inf
+        """The end of the longest slow-down that this process has yet to store."""
+        self._is_failing = False
+        self._is_finishing = False
+
+    def add(self, holder: str, admission: Admission, share: Share) -> None:
+        """Keep a job's share too, under the name `holder`."""
+        self._holders[holder] = (admission, share)
+        admission.keepers[self.limit.name] = self
+
+    @property
+    def has_work(self) -> bool:
+        """Whether a share or a slow-down is to be stored, or taken back."""
+        is_stored = any(share.is_stored for _, share in self._holders.values())
+        return is_stored or self._unwritten_until > trio.current_time()
+
+    def hurry(self) -> None:
+        """Renew as soon as the store's spacing allows, unless the store is failing."""
+        if not self._is_failing:
+            self._wait.deadline = min(self._wait.deadline, self._renewed_at + self.store.spacing)
+
+    def slow_down(self, seconds: float) -> None:
+        """Start no call under this limit for `seconds`, and tell the other processes."""
+        self._unwritten_until = max(self._unwritten_until, trio.current_time() + seconds)
+        for _, share in self._holders.values():
+            share.stop()
+        self.hurry()
+
+    def finish(self, timeout: float) -> None:
+        """Give back the shares within `timeout` seconds, and end `run`. Call this after the last handler has ended."""
+        self._is_finishing = True
+        self._wait.cancel()
+        is_connected = connection_of(self.store.broker).state is ConnectionState.UP
+        self._scope.deadline = trio.current_time() + (timeout if is_connected else 0.0)
+
+    async def run(self) -> None:
+        """Renew the shares until `finish`. Cancellation: deferred until then."""
+        with self._scope:
+            while await self._until_due():
+                await self._renew()
+            if self.has_work:
+                await self._renew()
+        for admission, _ in self._holders.values():
+            admission.recorder.withdraw(self._operation, self)
+        self._report_leftovers()
+
+    async def _until_due(self) -> bool:
+        """Wait until the next renewal, and return True, or until `finish`. Cancellation: no effect."""
+        now = trio.current_time()
+        self._wait = trio.CancelScope(deadline=self._due_at())
+        if self._unwritten_until > now or any(job.is_urgent(share, now) for job, share in self._holders.values()):
+            self.hurry()
+        if not self._is_finishing:
+            with self._wait:
+                await trio.sleep_forever()
+        return not self._is_finishing
+
+    def _due_at(self) -> float:
+        """Return the time of the next renewal, unless that is hurried."""
+        if self._is_failing:
+            return self._renewed_at + TICK
+        if not self.has_work:
+            return math.inf
+        is_steady = all(share.is_steady for _, share in self._holders.values() if share.is_stored)
+        return self._renewed_at + (STEADY_TICK if is_steady else TICK)
+
+    async def _renew(self) -> None:
+        """Make one renewal, and report its failure. Cancellation: it may be stored nevertheless."""
+        now = trio.current_time()
+        self._renewed_at = now
+        slow_until = self._unwritten_until
+        wishes = {holder: job.wish(share, now) for holder, (job, share) in self._holders.items()}
+        request = Request(wishes, max(slow_until - now, 0.0), self._lead, after_outage=self._is_failing)
+        try:
+            async with if_slow(SLOW, self._report_delay):
+                renewal = await self.store.renew(self.limit, request)
+        except LinkError as error:
+            self._degrade(error)
+            return
+        if self._unwritten_until == slow_until:
+            self._unwritten_until = -math.inf
+        self._apply(renewal)
+
+    def _apply(self, renewal: Renewal) -> None:
+        answer, asked_at, read_at = renewal
+        lateness = self._answers.lateness_of(read_at - asked_at)
+        now = trio.current_time()
+        self._lead = min(max(now - read_at, self._lead * _LEAD_DECAY), FRESH)
+        is_slowed = answer.slow_down > 0 or self._unwritten_until > now
+        for holder, (_, share) in self._holders.items():
+            grant = answer.grants.get(holder, Grant())
+            share.granted(grant, read_at, lateness, is_contested=answer.is_contested, is_slowed=is_slowed)
+        if now - read_at + lateness >= FRESH and any(grant.slots for grant in answer.grants.values()):
+            self._degrade(self._too_slow(FRESH))
+        else:
+            self._is_failing = False
+            for admission, _ in self._holders.values():
+                admission.recorder.recover(self._operation)
+        for admission, _ in self._holders.values():
+            admission.renewed(now)
+
+    def _report_delay(self) -> None:
+        if not self._is_failing:  # An error says more.
+            self._degrade(self._too_slow(SLOW))
+
+    def _too_slow(self, seconds: float) -> str:
+        return (
+            f"table {self.store.name!r} on {self.store.broker.name} did not respond within {seconds:g} s; check that "
+            "the database is reachable, and that no transaction has locked the table"
+        )
+
+    def _degrade(self, cause: object) -> None:
+        self._is_failing = True
+        for admission, _ in self._holders.values():
+            problem = f"{cause}; meanwhile, no handler starts, and messages wait without using attempts"
+            admission.recorder.degrade(self._operation, problem, self)
+
+    def _report_leftovers(self) -> None:
+        if self._unwritten_until > trio.current_time():
+            log.warning(
+                "a slow-down of limit %r could not be stored before the worker stopped, so the others do not obey it",
+                self.limit.name,
+            )
+        if self.limit.concurrency is not None and any(share.is_stored for _, share in self._holders.values()):
+            log.warning(
+                "the share of limit %r could not be given back before the worker stopped; it expires within %g s",
+                self.limit.name,
+                EXPIRY,
+            )

@@ -1,0 +1,137 @@
+"""Decides which runs a test with crash points has, and makes sure that they have tried something."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections.abc import Generator
+from typing import Final
+
+from actors.app.testing.crash.calls import Point, Recording, Sighting
+from actors.app.testing.crash.report import describe_point
+from actors.app.testing.crash.run import CrashPoint, Run
+from actors.app.testing.crash.steps import Kind
+from actors.app.testing.crash.watching import CAN_WATCH
+
+_MOST_POINTS: Final = 1000
+_MAKE_REPEATABLE: Final = (
+    "Start each run with fresh fakes and data, reset any global that the handler fills, and fix the time or the random "
+    "seed if its path depends on them"
+)
+
+
+def crash_points() -> Generator[CrashPoint, None, None]:
+    """Repeat a test once for each point at which the process could die in a handler. Under pytest, use `crash`.
+
+    Pass each item to `App.testing`, and set up the test's fakes and data afresh for it::
+
+        for crash in crash_points():
+            gateway = FakeGateway()
+            with app.testing(crash=crash, lifespan=partial(nullcontext, gateway)) as test:
+                test.publish(PAY, 7)
+                test.finished()
+                assert gateway.charges == [7]
+
+    The first two runs have no crash, and find the points. In the application's own code, there is one before each call
+    and each assignment to an item, at the end of each `with` block, and before a return to a library. A loop has them
+    in its first two passes. The last one is before the acknowledgement.
+
+    After a crash, that call of the handler can take no further step in its own code, in any task or thread. The context
+    managers of libraries still exit, and their methods `close`, `aclose`, `rollback`, `release` and `putconn` still
+    run, as does `remove` of SQLAlchemy's scoped sessions. The delivery is then retried, which uses an attempt. As in
+    production, a crash in the last attempt earns an extra one, unless `isolate_crashes` is off. An `on_dead_letter`
+    function has no points.
+
+    Tests and fakes have no points either. Code is taken for a fake if it is in a test module, or if the name of its
+    function, class or module begins with `Fake`, `Mock` or `Stub`.
+
+    Yields:
+        The value for `crash=` in one run.
+
+    Raises:
+        AssertionError: The test has not waited for `finished` after its last job, no handler ran, the two runs without
+            a crash took different paths, a later run did not reach its point, or there are more than 1,000 points.
+
+    Warns:
+        RuntimeWarning: This is Python 3.11, so only the crashes before acknowledgements were tried.
+    """
+    first = Run(is_repeat=False)
+    yield CrashPoint(first)
+    _check_something_is_tried(_checked(first))
+    points = _checked(first).points
+
+    second = Run()
+    yield from _reporting(second)
+    _check_same_path(points, _checked(second).points)
+
+    for target in points.items():
+        run = Run(target)
+        yield from _reporting(run)
+        if _checked(run).crashed is None:
+            raise AssertionError(
+                f"a crash {describe_point(*target)} could not be tried, because the test did not come there again. "
+                f"{_MAKE_REPEATABLE}"
+            )
+
+    if not CAN_WATCH:
+        warnings.warn(
+            "only crashes before the acknowledgement were tried; those inside handlers need Python 3.12 or newer",
+            RuntimeWarning,
+            stacklevel=2,
+        )
+
+
+def _reporting(run: Run) -> Generator[CrashPoint, None, None]:
+    """Yield a run, and print its report if the loop is left, as by an assertion after the app's block."""
+    try:
+        yield CrashPoint(run)
+    except GeneratorExit:
+        # Python does not tell a generator whether an exception or a `break` has ended its loop.
+        if (report := run.take_report(has_failed=False)) is not None:
+            sys.stderr.write(f"{report}\n")
+        raise
+
+
+def _checked(run: Run) -> Recording:
+    if not run.was_used:
+        raise AssertionError("no crash was tried, because no app was given it; use app.testing(crash=crash)")
+    if not run.has_waited:
+        raise AssertionError(
+            "no crash was tried, because the test has not waited for its jobs; call test.finished() after its last "
+            "publish and before its assertions, with `await` in an async test"
+        )
+    if not run.recording.calls:
+        raise AssertionError(
+            "no crash was tried, because no handler ran; publish a job inside app.testing(crash=crash). If only a "
+            "later run fails in this way, data is left over from the one before"
+        )
+    return run.recording
+
+
+def _check_something_is_tried(recording: Recording) -> None:
+    points = recording.points
+    if CAN_WATCH and recording.expects_own_code and all(point.step.kind is Kind.OUTCOME for point in points):
+        raise AssertionError(
+            "no crash was tried inside a handler, because none made a call in the application's own code; test a job "
+            "whose handler is not a mock, and does something"
+        )
+    if not points:
+        raise AssertionError(
+            "no crash was tried, because no handler returned; inside a handler, a crash needs the application's own "
+            "code, and Python 3.12 or newer"
+        )
+    if len(points) > _MOST_POINTS:
+        raise AssertionError(
+            f"no crash was tried, because this test has {len(points):,} points, and would run once for each; publish "
+            f"fewer jobs, so that it has at most {_MOST_POINTS:,}"
+        )
+
+
+def _check_same_path(first: dict[Point, Sighting], second: dict[Point, Sighting]) -> None:
+    for name, points, others in (("first", first, second), ("second", second, first)):
+        for point, sighting in points.items():
+            if point not in others:
+                raise AssertionError(
+                    "no crash was tried, because two runs without one took different paths. Only the "
+                    f"{name} came to the point {describe_point(point, sighting)}\n{_MAKE_REPEATABLE}"
+                )

@@ -1,0 +1,201 @@
+"""What a test gets from `App.testing`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from datetime import datetime
+from functools import partial
+from typing import Any, TypeVar
+
+from actors.app.placement import Placement, PlacementInHarness
+from actors.app.testing.finishing import Finisher
+from actors.app.testing.queues import QueuesOfTest
+from actors.calling.django_guard import loaded_django_db, unless_held
+from actors.runtime import Runtime, running_subscriptions
+from links.job import Job
+from settlement.delivery import NO_HEADERS
+from settlement.outcomes import Duration, seconds
+
+# ruff: noqa: SLF001 -- the blocking class wraps the other
+# pyright: reportPrivateUsage=false
+
+T = TypeVar("T")
+
+
+class AppTest:
+    """An application under test. `async with app.testing()` yields one.
+
+    `dead` and `waiting` read the queue at each call. After the block, they return what the test had left.
+
+    Attributes:
+        runtime: Its runtime, with a subscription named after each job.
+        broker: The test's broker. A `links.memory.MemoryBroker` has a queue named after each job.
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        broker: Any,
+        call: Callable[[Any], Awaitable[Any]],
+        *,
+        queues: QueuesOfTest | None = None,
+    ) -> None:
+        self.runtime = runtime
+        self.broker = broker
+        self._call = call
+        self._queues = queues or QueuesOfTest(PlacementInHarness(broker, (), (), in_memory=True), ())
+        self._received_when_finished: int | None = None
+        """How many deliveries there had been when `finished` last returned, or None if it never has."""
+        self._finisher = Finisher(runtime, self._queues.placement.tested)
+
+    async def finished(self, *, within: Duration = 30.0) -> None:
+        """Wait until no job is left that has a handler. Delayed messages are handled in order, without their delays.
+
+        A batch that is not full starts once it has all the ready messages and no handler is running, whatever its
+        `wait`. Delayed messages still join it if they are due within a second, and within its `wait`.
+
+        A closing job is handled when its set has ended. It stays `waiting` if a member is left that has no handler.
+
+        Args:
+            within: A time limit.
+
+        Raises:
+            TimeoutError: Jobs were left at the time limit, which also ends if trio's clock is frozen.
+            RuntimeError: A function of the app has tried to use a broker that the test replaces, the app has stopped,
+                or a test on a database is inside Django's `atomic`.
+
+        Cancellation:
+            Only the wait is cancelled. Delays that were skipped stay skipped.
+        """
+        await self._call(self._wait(within))
+
+    def _wait(self, within: Duration) -> Callable[[], Awaitable[None]]:
+        """Check a call of `finished` in the test's thread, and return the trio function that carries it out."""
+        limit = seconds("within", within, zero=False)
+        refuse_django_transaction(self._queues.placement)
+
+        async def wait() -> None:
+            await self._finisher.finished(limit)
+            self._received_when_finished = self._received()
+            self._queues.placement.raise_refusal()
+
+        return wait
+
+    def _received(self) -> int:
+        return sum(job.ledger.received for job in running_subscriptions(self.runtime))
+
+    def dead(self, job: Job[T]) -> list[T]:
+        """Return the messages of a job's dead letters, oldest first."""
+        return [job.decode(body) for body in self._queues.bodies(job, dead=True)]
+
+    def waiting(self, job: Job[T]) -> list[T]:
+        """Return a job's ready messages and then its delayed ones. Those of a job without a handler stay here."""
+        return [job.decode(body) for body in self._queues.bodies(job, dead=False)]
+
+
+class BlockingAppTest:
+    """An application that runs in a thread, for a synchronous test. `with app.testing()` yields one.
+
+    Attributes:
+        runtime: Its runtime, whose `ledger`, `statistics` and `health` the test can call.
+        broker: The test's broker.
+    """
+
+    def __init__(
+        self,
+        test: AppTest,
+        call: Callable[[Callable[[], Awaitable[Any]]], Any],
+        publish: Callable[..., Awaitable[bool]],
+        publish_many: Callable[..., Awaitable[None]],
+    ) -> None:
+        self.runtime = test.runtime
+        self.broker = test.broker
+        self._test = test
+        self._call = call
+        self._publish = publish
+        self._publish_many = publish_many
+
+    def finished(self, *, within: Duration = 30.0) -> None:
+        """Wait until no job is left that has a handler, as `AppTest.finished` does."""
+        self._call(self._test._wait(within))
+
+    def dead(self, job: Job[T]) -> list[T]:
+        """Return the messages of a job's dead letters, oldest first."""
+        return self._test.dead(job)
+
+    def waiting(self, job: Job[T]) -> list[T]:
+        """Return a job's ready messages and then its delayed ones. Those of a job without a handler stay here."""
+        return self._test.waiting(job)
+
+    def publish(
+        self,
+        job: Job[T],
+        message: T,
+        *,
+        headers: Mapping[str, bytes] = NO_HEADERS,
+        key: str | None = None,
+        delay: Duration | None = None,
+        due: datetime | None = None,
+        priority: int | None = None,
+        unique_key: str | None = None,
+        member_of: str | None = None,
+        after: str | None = None,
+    ) -> bool:
+        """Publish a job and wait for the broker to confirm it, as `App.publish` does."""
+        publish = partial(
+            self._publish,
+            job,
+            message,
+            headers=headers,
+            key=key,
+            delay=delay,
+            due=due,
+            priority=priority,
+            unique_key=unique_key,
+            member_of=member_of,
+            after=after,
+        )
+        return bool(self._call(publish))
+
+    def publish_many(
+        self,
+        job: Job[T],
+        messages: Iterable[T],
+        *,
+        headers: Mapping[str, bytes] = NO_HEADERS,
+        key: Callable[[T], str | None] | None = None,
+        member_of: str | None = None,
+    ) -> None:
+        """Publish several messages of a job, as `App.publish_many` does."""
+        if isinstance(messages, Iterable) and not isinstance(messages, str | bytes | Mapping):
+            messages = [*messages]  # A lazy query must run in the test's thread.
+        self._call(partial(self._publish_many, job, messages, headers=headers, key=key, member_of=member_of))
+
+
+async def has_waited(test: AppTest) -> bool:
+    """Return whether a test has waited for `finished`, and no job has come since.
+
+    This looks at the queues, because a job can also be inserted through a connection of the test's own.
+
+    Cancellation: closing jobs may have been woken.
+    """
+    if test._received_when_finished is None:
+        return False
+    if test.broker.is_open and await test._call(test._finisher.has_jobs_left):
+        return False
+    # Deliveries are counted last, because a job may have left its queue while that was being read.
+    return test._received() == test._received_when_finished
+
+
+def refuse_django_transaction(placement: Placement) -> None:
+    """Raise `RuntimeError` if a test on a database is inside a Django transaction, whose rows the app cannot see."""
+    django_db = loaded_django_db()
+    if django_db is None or placement.in_memory:
+        return
+    for connection in map(unless_held, django_db.connections.all(initialized_only=True)):
+        if connection is not None and connection.in_atomic_block:
+            raise RuntimeError(
+                f"the test is inside a transaction on Django's database {connection.alias!r}, so the app would never "
+                "see its rows or jobs; use TransactionTestCase instead of TestCase, or "
+                "pytest.mark.django_db(transaction=True), and leave any atomic() block before calling finished()"
+            )

@@ -1,0 +1,197 @@
+"""Runs handlers as asyncio tasks, for trio tasks in another thread.
+
+Waking the other thread costs more than a quick handler does, and outcomes that return one at a time are settled in
+separate round trips. So the calls of one iteration of trio's loop cross over together, and so do the results of one
+iteration of asyncio's loop. Nothing waits for a batch to fill.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Any, Final, TypeVar, cast
+
+import trio
+
+from actors.calling.event_loops import NeverBegan
+from actors.calling.raised import note_raised
+from actors.reporting.calls import keep_context
+from links.abc import log
+from links.runtime import PROBLEMS
+
+__all__ = ["HandlerTasks", "NoEventLoop", "never_began"]
+
+D = TypeVar("D")
+R = TypeVar("R")
+
+_BLOCKED: Final = "the asyncio loop is blocked; move blocking calls out of async functions"
+_REPORT_BLOCKED_AFTER: Final = 2.0
+"""The seconds that a call may wait for the asyncio loop before health reports it."""
+
+
+class _Call:
+    """A call of a handler, with the context variables of the trio task that waits for it."""
+
+    def __init__(self, function: Callable[[], Awaitable[object]]) -> None:
+        self.function = function
+        self.context = copy_context()
+        """The context in which the handler starts, and later the one in which it has ended."""
+        self.done = trio.Event()
+        self.task: asyncio.Task[Any] | None = None
+        self.reported = False
+        self.decided = threading.Lock()
+        """A lock that decides whether the call begins, and is never released.
+
+        Either asyncio takes it first, to begin the call, or trio does, to withdraw it.
+        """
+
+
+class HandlerTasks:
+    """The handler calls on the asyncio loop that creates this object. `notify` calls a function in trio's thread."""
+
+    def __init__(self, notify: Callable[[Callable[[], object]], object], close_timeout: float) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._notify = notify
+        self._close_timeout = close_timeout
+        self._unsent: list[_Call] = []
+        """The calls that have yet to be passed to the asyncio loop. Only trio's thread uses this list."""
+        self._finished: list[_Call] = []
+        """The calls whose handlers have ended since the last report. Only asyncio's thread uses this list."""
+
+    # --- in trio's thread
+
+    async def call(self, handler: Callable[[D], Awaitable[R]], delivery: D) -> R:
+        """Run a handler as an asyncio task. Cancellation: see `in_asyncio`."""
+        call = _Call(partial(handler, delivery))
+        batch = self._unsent
+        batch.append(call)
+        if len(batch) == 1:
+            await trio.lowlevel.cancel_shielded_checkpoint()  # The other workers that are ready add their calls.
+            self._send()
+        try:
+            if batch[0] is call:
+                await _wait_and_report(call, batch)
+            del batch  # It would keep the other calls' deliveries in memory.
+            if not call.done.is_set():
+                await call.done.wait()
+        except trio.Cancelled as cancelled:
+            if call.decided.acquire(blocking=False):
+                _report_blocked_loop(call)
+                raise never_began(cancelled) from None  # noqa: ASYNC104 -- the group holds it
+            with trio.move_on_after(self._close_timeout, shield=True):
+                await self._cancel(call)
+            if call.done.is_set():
+                call.task = None  # The traceback of its exception refers to the call, which would make a cycle.
+            else:
+                log.warning(
+                    "an asyncio handler is still running %g s after it was cancelled; its outcome will be ignored and "
+                    "the message may be handled twice. Do not block the event loop or suppress CancelledError",
+                    self._close_timeout,
+                )
+            raise
+        finally:
+            keep_context(call.context)
+        if call.task is None:
+            raise never_began(NoEventLoop("the event loop was closed inside the portal's `async with` block"))
+        try:
+            return cast("R", call.task.result())
+        except asyncio.CancelledError as error:  # noqa: ASYNC103 -- it belongs to the other task
+            raise RuntimeError("the asyncio handler was cancelled, but not by the runtime") from error  # noqa: ASYNC104
+        finally:
+            call.task = None  # The traceback of its exception refers to the call, which would make a cycle.
+
+    def _send(self) -> None:
+        calls = self._unsent
+        self._unsent = []
+        try:
+            self._loop.call_soon_threadsafe(self._start_all, calls)
+        except RuntimeError:  # The loop has closed, so these calls end without a task.
+            _resume(calls)
+
+    async def _cancel(self, call: _Call) -> None:
+        def cancel_task() -> None:
+            if call.task is not None:
+                call.task.cancel()
+
+        with suppress(RuntimeError):  # The loop has closed.
+            self._loop.call_soon_threadsafe(cancel_task)
+        await call.done.wait()
+
+    # --- in asyncio's thread
+
+    def _start_all(self, calls: list[_Call]) -> None:
+        for call in calls:
+            # Each has its own callback, so that an exception from a task factory cannot keep the others from starting.
+            self._loop.call_soon(self._start, call, context=call.context)
+
+    def _start(self, call: _Call) -> None:
+        call.task = self._loop.create_task(self._handle(call))
+        call.task.add_done_callback(partial(self._report, call))
+
+    async def _handle(self, call: _Call) -> object:
+        if not call.decided.acquire(blocking=False):
+            raise asyncio.CancelledError
+        try:
+            return await call.function()
+        except BaseException as raised:
+            note_raised(raised)
+            raise
+        finally:
+            call.context = copy_context()
+            self._finished.append(call)
+
+    def _report(self, call: _Call, _task: object) -> None:
+        """Tell trio that the task of a call has ended, together with the others that have ended by now."""
+        if call.reported:
+            return
+        # A task that was cancelled before its first step is not in the list. One that a task factory has wrapped may
+        # be in the list before it has ended, and is then left to its own callback.
+        ended = [each for each in (*self._finished, call) if each.task is not None and each.task.done()]
+        self._finished.clear()
+        for each in ended:
+            each.reported = True
+        self._notify(partial(_resume, ended))
+
+
+def _resume(calls: list[_Call]) -> None:
+    for call in calls:
+        call.done.set()
+
+
+async def _wait_and_report(first: _Call, batch: list[_Call]) -> None:
+    """Until all calls of a batch have begun, report at intervals that the asyncio loop is blocked.
+
+    Only the first call does this, because a timer is costly. All begin in one iteration of the loop, before the first
+    can be done.
+    """
+    while batch:
+        with trio.move_on_after(_REPORT_BLOCKED_AFTER):
+            await first.done.wait()
+            return
+        batch = [call for call in batch if not call.decided.locked()]
+        for call in batch:
+            _report_blocked_loop(call)
+
+
+def _report_blocked_loop(call: _Call) -> None:
+    if (problems := call.context.get(PROBLEMS)) is not None:
+        problems.linger("calling the handler", _BLOCKED, 2 * _REPORT_BLOCKED_AFTER)
+
+
+def never_began(reason: BaseException) -> BaseExceptionGroup[BaseException]:
+    """Return the exception that tells a worker that its handler was not called, and why."""
+    return BaseExceptionGroup("the handler was not called", [reason, NeverBegan(_BLOCKED)])
+
+
+class NoEventLoop(BaseException):
+    """An `in_asyncio` handler has no loop to run on.
+
+    The message is not at fault. This is not an `Exception`, so it stops the runtime and no policy can drop the message.
+    """
+
+    def __str__(self) -> str:
+        return f"an in_asyncio() handler cannot run, so its message stays unsettled: {super().__str__()}"

@@ -1,0 +1,65 @@
+"""Runs blocking handlers in worker threads."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import wraps
+from typing import TypeVar
+
+import trio
+
+from actors.calling.raised import note_raised
+from actors.calling.threads import uninterruptible
+from actors.reporting.calls import keep_context
+from links.runtime import trio_function
+from settlement.callables import sync_call_problem
+
+__all__ = ["in_thread"]
+
+D = TypeVar("D")
+R = TypeVar("R")
+
+
+def in_thread(handler: Callable[[D], R]) -> Callable[[D], Awaitable[R]]:
+    """Wrap a blocking handler, so that each call runs in a worker thread while leases are still renewed.
+
+    The subscription's `concurrency` limits the number of threads. They do not count against trio's default limit of 40,
+    so busy handlers cannot hold up other users of that limit, such as DNS lookups. The handler sees the caller's
+    context variables, and can publish through `trio.from_thread.run`.
+
+    Args:
+        handler: A synchronous function that takes a delivery, or a batch, and returns what an async handler would.
+
+    Returns:
+        A handler for a `Subscription` or a `BatchSubscription`.
+
+    Raises:
+        TypeError: `handler` is async, or cannot be called with one argument.
+
+    Cancellation:
+        A thread cannot be interrupted, so the call continues until it returns or calls
+        `trio.from_thread.check_cancelled`. If it returns after `within` has passed, its outcome counts. After any other
+        cancellation, the outcome is ignored and the message is redelivered.
+    """
+    if not callable(handler):
+        raise TypeError(f"in_thread() needs a synchronous function of one argument, not {handler!r}")
+    if problem := sync_call_problem(handler, "delivery"):
+        raise TypeError(f"in_thread() needs a synchronous function of one argument, but {problem}")
+
+    @wraps(handler, updated=())  # trio names the thread after this function.
+    def call(delivery: D) -> R:
+        try:
+            return handler(delivery)
+        except BaseException as raised:
+            note_raised(raised)
+            raise
+        finally:
+            keep_context()
+
+    @trio_function
+    @wraps(handler, updated=())
+    async def threaded(delivery: D) -> R:
+        with uninterruptible():
+            return await trio.to_thread.run_sync(call, delivery, limiter=trio.CapacityLimiter(1))
+
+    return threaded

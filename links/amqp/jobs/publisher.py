@@ -1,0 +1,189 @@
+"""The publisher of a job, whose messages are durable, and can have a due time and a priority."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Final
+
+import attrs
+import trio
+
+from links import due_times
+from links.abc import log, require_trio
+from links.amqp.addresses import Address
+from links.amqp.connections.base_broker import BaseBroker
+from links.amqp.engine.events import DELIVERY_TIME
+from links.amqp.jobs.suitability import delay_problem, job_warning, priority_problem, sharing_problem
+from links.amqp.metadata import Metadata, with_metadata
+from links.amqp.publisher import AmqpPublisher
+from links.amqp.vendors.rabbitmq import QueueInfo
+from links.amqp.wire.editing import with_fields
+from links.amqp.wire.sections import PROPERTIES
+from links.base.publishing import Confirmation
+from links.errors import ConnectionBroken, LinkBroken, LinkRefused, PublishNotAccepted
+from settlement.amqp_jobs import amqp_priority
+from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
+from settlement.outcomes import Duration
+
+__all__ = ["JobPublisher"]
+
+_CLOSES_GROUP: Final = {11: b"\x70\xff\xff\xff\xff"}
+"""The group-sequence that JMS calls -1, by its index in the properties section.
+
+Without it, ActiveMQ gives all later messages of a key to the consumer that got the first, however many others are idle.
+"""
+
+
+class _Unsupported(PublishNotAccepted):
+    """The queue cannot honour a message's delay or priority."""
+
+
+class JobPublisher(AmqpPublisher):
+    """A job's publisher, which marks every message as durable, unless the broker has `durable=False`.
+
+    It warns once if Artemis may not keep the jobs, unless the queue `is_own`, which means that the job names it as its
+    source. With `has_priorities`, every message gets a priority. `at_most_once` is that of the job's source.
+    """
+
+    _writes_due_times = True
+
+    def __init__(
+        self,
+        broker: BaseBroker,
+        address: Address,
+        *,
+        is_own: bool = False,
+        has_priorities: bool = False,
+        at_most_once: bool = False,
+    ) -> None:
+        super().__init__(broker, address)
+        self._is_reviewed = is_own
+        self._has_priorities = has_priorities
+        self._at_most_once = at_most_once
+        self._info: QueueInfo | None = None
+        self._looked_up_on = 0
+        """The number of the connection on which `_info` was read, or 0 if it must be read again."""
+        self._looking_up = trio.Lock()
+
+    async def publish(
+        self,
+        body: bytes,
+        headers: Mapping[str, bytes] = NO_HEADERS,
+        *,
+        key: str | None = None,
+        routing_key: str | None = None,
+        metadata: Metadata | None = None,
+        delay: Duration | None = None,
+        due: datetime | None = None,
+        priority: int | None = None,
+    ) -> None:
+        """Publish a message as `AmqpPublisher.publish` does, or else with the options of `App.publish`.
+
+        Raises `ValueError` if `delay`, `due` or `priority` is invalid, or the queue cannot honour it.
+
+        Cancellation:
+            A message that is still waiting for a connection or credit is not sent. Otherwise it may be published.
+        """
+        if delay is None and due is None and priority is None:
+            return await super().publish(body, headers, key=key, routing_key=routing_key, metadata=metadata)
+        require_trio("publish()")
+        if routing_key is not None or metadata is not None:
+            raise ValueError("routing_key and metadata cannot be combined with delay, due or priority")
+        message = OutgoingMessage(body, headers, key, due_times.delay_of(delay, due), priority=priority)
+        check_message(OutgoingMessage(b"", priority=priority), priorities=True)
+        try:
+            return await self.send(message)
+        except _Unsupported as error:
+            raise ValueError(str(error)) from None
+
+    async def _start_publish(self, message: OutgoingMessage) -> Confirmation:
+        if message.deliver_after is not None or message.priority is not None:
+            message = await self._checked(message)
+        elif message.key is not None and not self._broker.connection_count:
+            await self._broker.until_up()  # How a key is encoded depends on the broker.
+        confirmation = await super()._start_publish(attrs.evolve(message, durable=True))
+        if not self._is_reviewed:
+            self._is_reviewed = True
+            queue = self._broker.connection.destination(self.address)  # Attaching the link has looked it up.
+            if queue is not None:
+                durable = self._broker.durable is not False
+                warning = sharing_problem(self.name, queue) or job_warning(self.name, queue, durable=durable)
+                if warning is not None:
+                    log.warning("job %r: %s", self.name, warning)
+        return confirmation
+
+    async def _checked(self, message: OutgoingMessage) -> OutgoingMessage:
+        """Raise `PublishNotAccepted` unless the queue honours a message's options. Cancellation: nothing is sent.
+
+        The returned message has a delay that is shorter by the time that this has taken.
+        """
+        try:
+            check_message(message, priorities=True)
+            delay = due_times.delay_of(message.deliver_after, None)
+        except ValueError as error:
+            raise PublishNotAccepted(f"{self.name!r}: {error}") from None
+
+        began = due_times.wall_time()
+        async with self._looking_up:
+            info = await self._queue_info()
+        if problem := self._problem(message, info):
+            self._looked_up_on = 0  # The operator may replace the queue.
+            raise _Unsupported(f"{self.name!r} on {self.broker.name}: nothing was published, because {problem}")
+        if delay is None:
+            return message
+        return attrs.evolve(message, deliver_after=max(began + delay - due_times.wall_time(), 0.0))
+
+    def _problem(self, message: OutgoingMessage, info: QueueInfo | None) -> str | None:
+        """Return why the queue cannot honour a message's delay or priority, or None if it can."""
+        peer = self._broker.connection.peer
+        if message.deliver_after is not None:
+            if self._at_most_once:
+                return "a job whose source has settle=AT_MOST_ONCE cannot be delayed; remove delay or due"
+            if problem := delay_problem(peer, info):
+                return problem
+        if message.priority is None:
+            return None
+        if not self._has_priorities:
+            return "the job has no priorities; declare it as Job(…, priority=True)"
+        return priority_problem(peer, info, message.priority)
+
+    async def _queue_info(self) -> QueueInfo | None:
+        """Look a RabbitMQ queue up, once per connection. Raises `PublishNotAccepted`. Cancellation: no effect."""
+        broken = 0
+        while True:
+            await self._broker.until_up(broken)
+            connection = self._broker.connection
+            if self._looked_up_on == connection.number:
+                return self._info
+            name = self.address.queue(connection.peer) if connection.peer.is_rabbitmq else None
+            try:
+                self._info = None if name is None else await connection.queue(name)
+            except ConnectionBroken:
+                broken = connection.number
+            except (LinkBroken, LinkRefused) as error:
+                raise PublishNotAccepted(
+                    f"{self.name!r} on {self.broker.name}: cannot tell whether the queue supports delays and "
+                    f"priorities ({error}); the message was not sent"
+                ) from error
+            else:
+                self._looked_up_on = connection.number
+
+    def _encode(self, message: OutgoingMessage) -> bytes:
+        retry_header = self._broker.retry_header
+        if message.original is None and message.headers and retry_header in message.headers:
+            # A handler has passed its own headers on, and the new job must not begin with that handler's attempts.
+            headers = {name: value for name, value in message.headers.items() if name != retry_header}
+            message = attrs.evolve(message, headers=headers)
+        if self._has_priorities:
+            raw = super()._encode(attrs.evolve(message, priority=None))
+            raw = with_metadata(raw, Metadata(priority=amqp_priority(message.priority)))
+        else:
+            raw = super()._encode(message)
+        if message.key is not None and self._broker.connection_count and self._broker.connection.peer.is_activemq:
+            return with_fields(raw, PROPERTIES, _CLOSES_GROUP)
+        return raw
+
+    def _delay_annotation(self) -> str | None:
+        is_artemis = self._broker.connection_count and self._broker.connection.peer.is_artemis
+        return DELIVERY_TIME if is_artemis else None

@@ -1,0 +1,152 @@
+"""Keeps brokers away from a project's real database while Django's tests run, under any runner.
+
+A runner switches Django to a test copy by overwriting `NAME` in the settings, and keeps the old name to itself. So that
+name is either remembered from when this module was imported or a broker was created, or derived from the copy's default
+name, `test_<name>`. If neither is possible, nothing is refused.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from importlib import import_module
+from typing import Any, Final, NamedTuple
+
+from links.errors import LinkRefused
+from links.sql.django.settings import Untranslatable, sqlite_file
+
+_PREFIX: Final = "test_"
+_LOOPBACK: Final = ("", "localhost", "127.0.0.1", "::1")
+_VENDORS: Final = {"postgresql": ("postg", "pgsql", "psycopg"), "mysql": ("mysql", "maria"), "sqlite": ("lite",)}
+"""Parts of the names of each database's engines. Loading a backend to ask it could fail for lack of its driver."""
+_FIRST_NAMES: Final[dict[str, str]] = {}
+"""The `NAME` that each of Django's databases had when it was first seen."""
+
+
+class Address(NamedTuple):
+    """Where a database is.
+
+    Attributes:
+        vendor: Django's name for the kind of database.
+        database: Its name, or the path of a SQLite file.
+        host: A host, a socket or its directory, a service of libpq, or an empty string for the driver's default.
+        port: The port, or an empty string for the driver's default.
+    """
+
+    vendor: str
+    database: str
+    host: str = ""
+    port: str = ""
+
+    def matches(self, other: Address) -> bool:
+        """Return whether both name one database, even if one uses the local server's socket and the other its port."""
+        if self.vendor == other.vendor == "sqlite":
+            return os.path.realpath(self.database) == os.path.realpath(other.database)
+        if (self.vendor, self.database) != (other.vendor, other.database):
+            return False
+        ours = self._completed()
+        theirs = other._completed()
+        if ours.port != theirs.port:
+            return False
+        named = {host for host in (ours.host, theirs.host) if host not in _LOOPBACK}
+        return ours.host == theirs.host or not named or (len(named) == 1 and named.pop().startswith("/"))
+
+    def _completed(self) -> Address:
+        if self.vendor != "postgresql":
+            return self._replace(host=self.host.lower(), port=self.port or "3306")
+        host = self.host or os.environ.get("PGHOST", "")
+        return self._replace(host=host.lower(), port=self.port or os.environ.get("PGPORT", "5432"))
+
+
+def are_running() -> bool:
+    """Return whether a runner has called Django's `setup_test_environment`."""
+    # The public signs, such as `mail.outbox`, can appear in production too.
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+
+
+def is_configured() -> bool:
+    """Return whether Django has loaded its settings. This neither imports Django nor makes it load them."""
+    return bool(getattr(getattr(sys.modules.get("django.conf"), "settings", None), "configured", False))
+
+
+def remember_names() -> None:
+    """Note the names of Django's databases, which a runner may be about to overwrite."""
+    if is_configured():
+        for alias, entry in getattr(import_module("django.conf").settings, "DATABASES", {}).items():
+            _FIRST_NAMES.setdefault(alias, str(entry.get("NAME", "")))
+
+
+def refuse_original(broker: str, address: Address) -> None:
+    """Raise `LinkRefused` if Django is using a test copy of the database at this address."""
+    if not are_running():
+        return
+    for alias, entry in import_module("django.db").connections.settings.items():
+        original = _original(alias, entry)
+        if original is not None and original.matches(address):
+            argument = "" if alias == "default" else repr(alias)
+            raise LinkRefused(
+                f"{broker}: Django's tests are using a copy of this database, so nothing was read or written here. "
+                f"Use SqlBroker.from_django({argument}), which follows Django to the copy, and open it only in a test"
+            )
+
+
+def _original(alias: str, entry: Mapping[str, Any]) -> Address | None:
+    """Return the database of which an entry of `DATABASES` now names a test copy, or None if none is known."""
+    engine = entry.get("ENGINE", "")  # A test may have replaced the entry with one that lacks Django's defaults.
+    vendor = next((name for name, parts in _VENDORS.items() if any(each in engine for each in parts)), None)
+    chosen = entry.get("TEST", {}).get("NAME") or ""
+    name = _original_name(str(entry.get("NAME")), str(chosen), _FIRST_NAMES.get(alias))
+    if vendor is None or not name:
+        return None
+    if vendor == "sqlite":
+        try:
+            return Address(vendor, str(sqlite_file(name)))
+        except Untranslatable:
+            return None
+    options = entry.get("OPTIONS", {})
+    host = entry.get("HOST") or options.get("host") or options.get("unix_socket") or options.get("service") or ""
+    return Address(vendor, name, str(host), str(entry.get("PORT") or options.get("port") or ""))
+
+
+def _original_name(current: str, chosen: str, first: str | None) -> str | None:
+    """Return the name that a runner has replaced with `current`. `chosen` is the setting `TEST["NAME"]`."""
+    copy = current
+    if worker := getattr(sys.modules.get("django.test.runner"), "_worker_id", 0):  # under --parallel
+        stem, extension = os.path.splitext(current)  # noqa: PTH122 -- as Django names the clone of a file
+        copy = stem.removesuffix(f"_{worker}") + extension
+    is_copy = copy == chosen if chosen else copy.startswith(_PREFIX)
+    if not (is_copy or "mode=memory" in current):
+        return None
+    if first is not None and first not in (current, copy):
+        return first
+
+    unsuffixed = copy
+    for variable in ("PYTEST_XDIST_WORKER", "TOX_PARALLEL_ENV"):  # pytest-django appends these, and sets TEST["NAME"].
+        if suffix := os.environ.get(variable):
+            unsuffixed = unsuffixed.removesuffix(f"_{suffix}")
+    has_default_name = unsuffixed.startswith(_PREFIX) and (not chosen or unsuffixed != copy)
+    return unsuffixed.removeprefix(_PREFIX) if has_default_name else None
+
+
+def check_access(alias: str) -> None:
+    """Raise `Untranslatable` if the current test may not use a database, which then may not have a test copy.
+
+    Both runners forbid that by replacing `ensure_connection`.
+    """
+    if not are_running():
+        return
+    wrapper = import_module("django.db").connections.create_connection(alias)
+    wrapper.connect = lambda: None
+    try:
+        with suppress(import_module("django.core.exceptions").SynchronousOnlyOperation):  # from the real method
+            wrapper.ensure_connection()
+    except (AssertionError, RuntimeError) as error:
+        raise Untranslatable(
+            "this test may not use it, so it may not be a test database. Use TransactionTestCase with this alias in "
+            "its databases, or pytest-django's fixture transactional_db"
+        ) from error
+
+
+remember_names()  # Runners import the tests before they switch databases, but a test may create its broker later.

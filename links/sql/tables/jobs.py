@@ -1,0 +1,41 @@
+"""Decides which table carries a `Job`. `Job.to_sqlalchemy` imports this module, so it cannot import `Job`."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+from links.abc import Broker, Source
+from links.sql.tables.table import Table, check_table
+
+
+class Declared(Protocol):
+    """The attributes of a `Job` that decide its table."""
+
+    name: str
+    source: Source[Any] | None
+    broker: Broker | None
+    options: dict[str, Any]
+
+
+def choose_table(name: str, table: Any = None, **options: Any) -> tuple[Table[Any], str | None]:
+    """Return the table and group of a job without a source. In a shared table, the job's name is its group."""
+    if table is None:
+        return Table.standard(name, **options), None
+    check_table(table)
+    group = name if table.group else None
+    return table, group
+
+
+def place_of(job: Declared) -> tuple[Table[Any], str | None]:
+    """Return a job's table and group. Raises `TypeError` if another transport carries it."""
+    queue: Any = job.source
+    if isinstance(getattr(queue, "table", None), Table):
+        return queue.table, queue.group
+    if job.broker is not None and not hasattr(job.broker, "database"):
+        raise TypeError(f"job {job.name!r} is on {job.broker.name}, so it has no table; publish it with app.publish")
+    return choose_table(job.name, **job.options)
+
+
+def dead_letter_group(group: str | None) -> str:
+    """Name the group that takes the dead letters of a job in a shared table."""
+    return f"{group}.dead"

@@ -1,0 +1,379 @@
+"""Under an app, a message carries its due time and its attempt, and long delays wait in the job's wait topic."""
+
+import logging
+import os
+import sys
+from datetime import UTC, datetime
+
+import pytest
+import trio
+
+from actors import App, Job
+from actors.admin import check
+from actors.app.app import inventory_of_app
+from links import due_times
+from links.errors import PublishNotAccepted
+from links.pubsub import PubSubBroker
+from links.pubsub.connections.wire import raw
+from links.pubsub.jobs import wait_source
+from settlement import Backoff, RetryAfter, pubsub_jobs
+from settlement.attempts import RETRY_HEADER
+from settlement.due_times import DUE_HEADER, encode_due
+from tests.support.programs import ROOT
+from tests.support.pubsub_fixtures import PROJECT, full_name, new_name
+from tests.support.pubsub_jobs import Shop, fail
+from tests.support.waiting import PATIENCE, until
+
+pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
+
+HOUR = 3600
+DAY = 24 * HOUR
+WAIT = full_name("subscription", "orders.wait")
+
+
+@pytest.fixture
+def shop(embedded, address):
+    """A drain lets the relay finish, because a message would return twice if it were cancelled after its publish."""
+    return Shop(embedded, address, grace=PATIENCE)
+
+
+async def succeed(delivery):
+    pass
+
+
+def warnings(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
+
+
+def add_subscription(shop, name, topic):
+    request = raw("Subscription")(name=full_name("subscription", name), topic=full_name("topic", topic))
+    shop.store.create_subscription(request)
+
+
+async def run_until(shop, condition):
+    async with shop.app.open() as runtime:
+        await until(condition)
+    return runtime
+
+
+def test_the_relay_keeps_a_message_only_for_its_last_minute_and_renews_it_in_time():
+    def step(left, age=0, has_backoff=True):
+        return pubsub_jobs.decide_waiting(left, age, 28 * DAY, has_backoff=has_backoff)
+
+    assert step(0, age=27 * DAY) is None
+    assert step(60).delay == 60
+    assert step(61) == pubsub_jobs.Nack()
+    assert step(DAY, has_backoff=False).delay == 60
+    assert step(DAY, age=8 * DAY) == pubsub_jobs.Renew()
+
+
+@pytest.mark.parametrize("delay", [45, 2 * HOUR])
+async def test_deploys_keep_the_delay_the_attempts_and_the_message(calendar, shop, delay):
+    seen = []
+    told = []
+
+    async def handler(delivery):
+        seen.append((delivery.key, delivery.headers["tenant"], RETRY_HEADER in delivery.headers))
+        raise ConnectionError
+
+    async def give_up(delivery, cause):
+        told.append(delivery.attempt)
+
+    shop.handle(handler, max_attempts=3, on_error=RetryAfter(delay), on_dead_letter=give_up)
+    await shop.publish([7], headers={"tenant": b"acme"}, key=lambda _: "ada")
+    for attempt in (1, 2):
+        async with shop.app.open() as runtime:
+            await runtime.wait_for("orders", delayed=1, within=PATIENCE)
+        assert (shop.size("orders"), shop.size("orders.wait")) == (0, 1)
+        async with shop.app.open():
+            await until(lambda: shop.deliveries("orders.wait") != [0])
+        assert len(shop.calls) == attempt
+        calendar.advance(delay + 60)
+    await run_until(shop, lambda: shop.size("orders.dead"))
+
+    assert shop.calls == [(7, 1), (7, 2), (7, 3)]
+    assert seen == [("ada", b"acme", False)] * 3
+    assert told == [3]
+    (dead,) = shop.messages("orders.dead")
+    assert {DUE_HEADER, RETRY_HEADER}.isdisjoint(dead.attributes)
+
+
+async def test_a_drain_hands_over_the_attempt_that_it_interrupts(embedded, address):
+    shop = Shop(embedded, address)
+
+    async def handler(delivery):
+        if len(shop.calls) == 1:
+            raise ConnectionError
+        if len(shop.calls) == 2:
+            await trio.sleep_forever()
+
+    shop.handle(handler)
+    await shop.publish([7])
+    await run_until(shop, lambda: len(shop.calls) == 2)
+    await run_until(shop, lambda: len(shop.calls) == 3)
+    assert shop.calls == [(7, 1), (7, 2), (7, 2)]
+
+
+async def test_the_only_handler_does_not_wait_for_the_copy_of_a_retry(embedded, address, monkeypatch):
+    monkeypatch.setattr("actors.delivery.publishing.SLOW", DAY)
+    shop = Shop(embedded, address, close_timeout=1.5)
+    shop.handle(fail, on_error=RetryAfter(HOUR))
+    await shop.publish([7, 8])
+    embedded.faults.mute = {"Publish"}
+    await run_until(shop, lambda: len(shop.calls) == 2)
+    assert sorted(shop.calls) == [(7, 1), (8, 1)]
+
+
+async def test_a_drain_nacks_a_retry_whose_copy_is_not_confirmed(embedded, address, caplog):
+    shop = Shop(embedded, address, close_timeout=1.5)
+    shop.handle(fail, on_error=RetryAfter(50))
+    await shop.publish([7])
+    async with shop.app.open() as runtime:
+        await runtime.wait_for("orders", delayed=1, within=PATIENCE)
+        embedded.faults.mute = {"Publish"}
+    assert (shop.size("orders"), shop.size("orders.wait")) == (1, 0)
+    assert "did not confirm the copies of 1" in caplog.text
+
+
+@pytest.mark.slow
+async def test_long_retries_hold_up_no_healthy_job(shop):
+    async def handler(delivery):
+        return RetryAfter(5 * HOUR) if delivery.message else None
+
+    shop.handle(handler, concurrency=50)
+    await shop.publish([1] * 2100 + [0] * 20)
+    await run_until(shop, lambda: not shop.size("orders"))
+    assert (len(shop.calls), shop.size("orders.wait")) == (2120, 2100)
+
+
+async def test_a_wait_of_months_outlasts_the_retention(calendar, shop):
+    shop.handle(succeed)
+    async with shop.app.open(consume=False, create=True):
+        await shop.app.publish(shop.job, 7, delay=70 * DAY)
+    for _ in range(3):
+        calendar.advance(20 * DAY)
+        async with shop.app.open() as runtime:
+            await runtime.wait_for("orders.wait (stored)", acked=1, within=PATIENCE)
+    assert not shop.calls
+    calendar.advance(10 * DAY)
+    await run_until(shop, lambda: shop.calls)
+    assert shop.calls == [(7, 1)]
+
+
+async def test_the_embedded_service_deletes_a_message_after_its_retention(calendar, shop):
+    shop.handle(succeed)
+    await shop.publish([7])
+    calendar.advance(8 * DAY)
+    await shop.publish([8])
+    await shop.finish()
+    assert shop.calls == [(8, 1)]
+
+
+@pytest.mark.parametrize("option", ["delay", "due"])
+async def test_a_delayed_job_runs_when_it_is_due(service, option):
+    app = App(PubSubBroker(PROJECT, emulator=service))
+    job = Job(new_name(), int)
+    calls = []
+
+    @app.handle(job)
+    async def handler(delivery):
+        calls.append((due_times.wall_time(), delivery.attempt, delivery.key))
+
+    async with app.open(create=True):
+        due = due_times.wall_time() + 0.3
+        when = 0.3 if option == "delay" else datetime.fromtimestamp(due, UTC)
+        await app.publish(job, 7, key="ada", **{option: when})
+        await until(lambda: calls)
+    [(called, attempt, key)] = calls
+    assert called >= due
+    assert (attempt, key) == (1, "ada")
+
+
+@pytest.mark.parametrize("kind", ["ordered", "own source", "not created", "eleven years"])
+async def test_a_delay_that_cannot_be_honored_is_refused(embedded, address, kind):
+    source = {"create_with_topic": "orders"} if kind == "own source" else None
+    shop = Shop(embedded, address, source=source, ordered=kind == "ordered")
+    shop.app.add(shop.job)
+    async with shop.app.open(consume=False, create=True):
+        if kind == "not created":
+            shop.store.delete_subscription(WAIT)
+        error = PublishNotAccepted if kind == "not created" else ValueError
+        with pytest.raises(error, match=r"nothing was published|was not sent"):
+            await shop.app.publish(shop.job, 7, delay=11 * 366 * DAY if kind == "eleven years" else 5)
+    assert not any(map(len, shop.store.subscriptions.values()))
+
+
+async def test_early_messages_wait_and_unusable_due_times_do_not(fast_clock, shop, caplog):
+    shop.handle(succeed)
+    now = due_times.wall_time()
+    values = [b"soon", b"9" * 18, encode_due(now + 8), encode_due(now + 9), encode_due(now + DAY)]
+    for number, value in enumerate(values):
+        await shop.publish([number], headers={DUE_HEADER: value})
+    await shop.finish()
+    assert sorted(shop.calls) == [(0, 1), (1, 1), (2, 1), (3, 1)]
+    assert due_times.wall_time() >= now + 9
+    assert shop.size("orders.wait") == 1
+    assert len(warnings(caplog)) == 2
+
+
+async def test_another_subscription_of_the_topic_gets_no_retry(shop, caplog):
+    shop.handle(fail, on_error=RetryAfter(600))
+    await shop.publish([])
+    add_subscription(shop, "audit", "orders")
+    await shop.publish([7])
+    async with shop.app.open() as runtime:
+        await runtime.wait_for("orders", delayed=1, within=PATIENCE)
+    assert (shop.size("orders"), shop.size("orders.wait"), shop.size("audit")) == (1, 0, 1)
+    assert "other subscriptions" in caplog.text
+
+
+@pytest.mark.parametrize("cause", ["attributes", "permission"])
+async def test_a_retry_whose_copy_is_refused_waits_in_the_worker(shop, embedded, caplog, cause):
+    shop.handle(fail, on_error=RetryAfter(2 * HOUR))
+    async with shop.app.open(create=True) as runtime:
+        attributes = {f"h{number}": "x" for number in range(100 if cause == "attributes" else 0)}
+        if cause == "permission":
+            embedded.faults.denied = {"Publish"}
+        message = raw("PubsubMessage")(data=b"7", attributes=attributes)
+        shop.store.publish(full_name("topic", "orders"), [message], due_times.wall_time())
+        await runtime.wait_for("orders", delayed=1, within=PATIENCE)
+    assert (shop.size("orders"), shop.size("orders.wait")) == (1, 0)
+    assert "shortened to 3600 s" in caplog.text
+
+
+async def test_a_worker_begins_to_use_a_wait_topic_that_is_created_later(shop, embedded, monkeypatch, caplog):
+    monkeypatch.setattr(wait_source, "LOOKUP_INTERVAL", 0.01)
+    shop.handle(succeed)
+    await shop.publish([])
+    shop.remove_wait_topic()
+    async with shop.app.open() as runtime:
+        assert runtime.health().ready
+        other = App(PubSubBroker(PROJECT, emulator=shop.address))
+        other.add(shop.job)
+        async with other.open(consume=False, create=True):
+            await other.publish(shop.job, 7, delay=0.01)
+        await until(lambda: shop.calls)
+    assert not warnings(caplog)
+
+
+async def test_the_loss_of_the_wait_subscription_stops_no_job(embedded, address):
+    shop = Shop(embedded, address, max_restarts=0)
+    shop.handle(succeed)
+    async with shop.app.open(create=True) as runtime:
+        await until(lambda: embedded.service.streams == 2)
+        shop.remove_wait_topic()
+        await until(lambda: runtime.statistics()["orders.wait (stored)"].restarts)
+        await shop.app.publish(shop.job, 7)
+        await until(lambda: shop.calls)
+        assert runtime.health().ready
+
+
+async def test_a_due_message_stays_while_it_cannot_be_returned(shop):
+    shop.handle(succeed)
+    async with shop.app.open(consume=False, create=True):
+        await shop.app.publish(shop.job, 7, delay=0.01)
+    shop.embedded.faults.denied = {"Publish"}
+    async with shop.app.open() as runtime:
+        await until(lambda: "forwarding to orders" in repr(runtime.health()))
+    assert shop.size("orders.wait") == 1
+
+
+async def test_another_programs_subscription_of_that_name_is_left_alone(shop, caplog):
+    shop.add_queue("orders.wait")
+    shop.store.publish(full_name("topic", "orders.wait"), [raw("PubsubMessage")(data=b"8")], due_times.wall_time())
+    shop.handle(fail, on_error=RetryAfter(600))
+    await shop.publish([7])
+    async with shop.app.open() as runtime:
+        await runtime.wait_for("orders", delayed=1, within=PATIENCE)
+    assert shop.deliveries("orders.wait") == [0]
+    assert "lacks the label" in caplog.text
+
+
+async def test_without_a_retry_policy_the_relay_sends_no_nack_and_health_says_so(shop):
+    shop.handle(succeed)
+    async with shop.app.open(consume=False, create=True):
+        await shop.app.publish(shop.job, 7, delay=HOUR)
+    shop.config("orders.wait").ClearField("retry_policy")
+    async with shop.app.open() as runtime:
+        await until(lambda: "must have a retry policy" in repr(runtime.health()))
+        await until(lambda: shop.deliveries("orders.wait") != [0])
+        assert shop.deliveries("orders.wait") == [1]
+
+
+@pytest.mark.parametrize(
+    ("kind", "remedy"),
+    [
+        ("fit", None),
+        ("ordered", "remove ordered=True"),
+        ("own source", "remove source="),
+        ("not created", "run `trio-settlement create`"),
+        ("no role", "lacks roles/pubsub.publisher on 'projects/shop/topics/orders.wait'"),
+    ],
+)
+async def test_check_and_start_up_name_the_remedy_for_a_backoff_that_is_cut(embedded, address, caplog, kind, remedy):
+    source = {"create_with_topic": "orders"} if kind == "own source" else None
+    shop = Shop(embedded, address, source=source, ordered=kind == "ordered")
+    shop.handle(fail, on_error=Backoff(HOUR, maximum=DAY))
+    await shop.publish([])
+    if kind == "not created":
+        shop.remove_wait_topic()
+    if kind == "no role":
+        embedded.faults.denied = {"Publish"}
+    findings = [each.text for each in await check(shop.app.subscription(shop.job))]
+    async with shop.app.open():
+        pass
+    for texts in (findings, warnings(caplog)):
+        cut = [text for text in texts if "up to 28800 s" in text]
+        assert [remedy in text for text in cut] == ([] if remedy is None else [True])
+
+
+async def test_a_replay_of_a_message_that_pubsub_has_moved_is_due_and_starts_again(shop):
+    shop.handle(succeed)
+    await shop.publish([])
+    attributes = {DUE_HEADER: encode_due(due_times.wall_time() + DAY).decode(), RETRY_HEADER: "4"}
+    moved = raw("PubsubMessage")(data=b"7", attributes=attributes)
+    shop.store.publish(full_name("topic", "orders.dead"), [moved], due_times.wall_time())
+    await shop.app.dead_letters(shop.job).replay(limit=1)
+    await shop.finish()
+    assert shop.calls == [(7, 1)]
+
+
+async def test_a_purge_with_the_workers_stopped_leaves_nothing(calendar, shop):
+    async def handler(delivery):
+        return RetryAfter(delivery.message) if delivery.message else None
+
+    shop.handle(handler)
+    await shop.publish([30, HOUR])
+    # The relay has received the long retry, which therefore waits for the subscription's backoff during the purge.
+    await run_until(shop, lambda: len(shop.calls) == 2 and any(shop.deliveries("orders.wait")))
+    for name in ("orders", "orders.wait"):
+        shop.store.subscription(full_name("subscription", name)).clear()
+    calendar.advance(2 * HOUR)
+    await shop.publish([0])
+    await shop.finish()
+    assert shop.calls[2:] == [(0, 1)]
+
+
+async def test_resuming_a_job_by_name_after_pausing_all_lets_its_delayed_messages_run(shop):
+    shop.handle(succeed)
+    async with shop.app.open(create=True) as runtime:
+        runtime.pause()
+        await shop.app.publish(shop.job, 7, delay=0.01)
+        runtime.resume("orders")
+        await until(lambda: shop.calls)
+
+
+@pytest.mark.slow
+async def test_the_commands_need_no_name_for_the_only_job_and_can_delay_it(shop, address, tmp_path):
+    (tmp_path / "program.py").write_text(
+        "from actors import App, Job\n"
+        "from links.pubsub import PubSubBroker\n"
+        f"app = App(PubSubBroker('shop', emulator={address!r}))\n"
+        "app.add(Job('orders', int))\n"
+    )
+    shop.handle(succeed)
+    await shop.publish([])
+    command = [sys.executable, "-m", "actors.cli", "publish", "program:app", "7", "--delay", "2h"]
+    await trio.run_process(command, cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)}, capture_stdout=True)
+    assert (shop.size("orders"), shop.size("orders.wait")) == (0, 1)
+    assert [each.name for each in inventory_of_app(shop.app).subscriptions] == ["orders"]
