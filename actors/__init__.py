@@ -1,7 +1,7 @@
 """The runtime: handle a `Job` in an `App`, or declare a `Subscription` and run it with `open_runtime`.
 
-Each subscription is served by four supervised actors: the link actor, the lease keeper, the delay timer and the
-dead-letter publisher. docs/architecture.md shows how they fit together.
+Each subscription is served by four supervised actors, which are in `actors.delivery`: the link actor, the lease keeper,
+the delay timer and the dead-letter publisher. docs/architecture.md shows how they fit together.
 """
 
 from actors.app.app import App

@@ -319,7 +319,7 @@ class OfJob:
     """Internal. Marks the subscription that an `App` builds for a job. The runtime treats it differently in five ways.
 
     * A delivery that a drain cancels uses no attempt, wherever the transport can avoid that.
-    * The outcome of a thread counts although it outlasts its lease or the grace period; see `thread_calls`.
+    * The outcome of a thread counts although it outlasts its lease or the grace period.
     * It is retried beyond its restart limits while other jobs of its broker work, and the runtime drains to give up.
     * A result that is not an outcome makes a dead letter at once, because a retry would repeat finished work.
     * With `record_failure`, a message that is retried keeps the cause, wherever the transport can store it.

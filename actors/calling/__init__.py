@@ -1,1 +1,9 @@
-"""A package."""
+"""Calls the application's functions, so that each call runs in the right place and affects no other.
+
+* `threads` and `in_thread` run a `def` in a thread, and `asyncio_tasks` runs an `async def` on an asyncio loop.
+  `event_loops` names the remedy if a function is on the wrong loop.
+* `middleware` wraps a handler in the application's middleware.
+* `task_context`, `raised` and `exits` keep a call's context variables, tracebacks and `SystemExit` from reaching later
+  calls. `django` and `django_guard` do the same for its database connections.
+* `unawaited` notices a publish that a call has forgotten to await.
+"""

@@ -1,7 +1,7 @@
 """What lives for one link session, from attach to detach: the link actor, its workers and their helpers.
 
-Tasks are named after their subscription and role, as in `orders: lease keeper`. `actors.delivery.messages` explains what bounds
-the channels between them. Two kinds of work do not go through a channel:
+Tasks are named after their subscription and role, as in `orders: lease keeper`. `actors.delivery.messages` explains
+what bounds the channels between them. Two kinds of work do not go through a channel:
 
 * The ledger and the table of deliveries in flight are updated synchronously, because a cancellation must not come
   between an event and its record.

@@ -1,1 +1,1 @@
-"""What records a runtime's work and reports on it: the ledger's writer, health and the waiters."""
+"""Records what a runtime does, and reports it through the ledger, health and the log."""

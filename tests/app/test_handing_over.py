@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from actors import App, Job
-from actors.calling import asyncio_tasks as handler_tasks
+from actors.calling import asyncio_tasks
 from actors.calling.threads import HandlerThreads
 from links.abc import in_background
 from links.memory import MemoryBroker
@@ -72,13 +72,13 @@ def test_calls_that_are_ready_together_return_from_asyncio_together(monkeypatch)
     all_ready = trio.Event()
     ready = []
     batches = []
-    resume = handler_tasks._resume
+    resume = asyncio_tasks._resume
 
     def record(calls):
         batches.append(len(set(calls)))
         resume(calls)
 
-    monkeypatch.setattr(handler_tasks, "_resume", record)
+    monkeypatch.setattr(asyncio_tasks, "_resume", record)
 
     async def wait_for_all(call_next, delivery):
         ready.append(delivery)

@@ -18,7 +18,7 @@ from django.db.utils import ConnectionHandler
 from actors import App, Job
 from links.errors import LinkRefused
 from links.sql import SqlBroker, transaction
-from links.sql.django import while_testing as django_tests
+from links.sql.django import while_testing
 from links.sql.mysql.url import TlsMode
 from tests.servers.pgbouncer import pgbouncer
 from tests.support.waiting import until
@@ -38,7 +38,7 @@ def configure(monkeypatch):
     settings.configure()
     monkeypatch.setitem(vars(django.conf.settings), "_wrapped", settings._wrapped)
     monkeypatch.setitem(sys.modules, "MySQLdb", pymysql)
-    monkeypatch.setattr(django_tests, "_FIRST_NAMES", {})
+    monkeypatch.setattr(while_testing, "_FIRST_NAMES", {})
 
     def configure(engine, **entry):
         entry = {"ENGINE": f"django.db.backends.{engine}", "NAME": "shop", "HOST": "db.invalid", **entry}
@@ -207,7 +207,7 @@ def test_only_the_original_of_a_test_database_is_refused(configure, monkeypatch,
     if "first" in run:
         SqlBroker.from_django()
     entry["NAME"] = run.get("NAME", "test_shop")
-    monkeypatch.setattr(django_tests, "are_running", lambda: run.get("testing", True))
+    monkeypatch.setattr(while_testing, "are_running", lambda: run.get("testing", True))
     monkeypatch.setitem(sys.modules, "django.test.runner", SimpleNamespace(_worker_id=run.get("worker", 0)))
     monkeypatch.setenv("PYTEST_XDIST_WORKER", run.get("xdist", ""))
     assert is_refused(f"postgresql://{url}") is refused

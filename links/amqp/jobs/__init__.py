@@ -1,1 +1,1 @@
-"""A package."""
+"""Carries an app's jobs on an AMQP broker, with their due times and priorities."""

@@ -1,1 +1,1 @@
-"""A package."""
+"""Opens and watches the gRPC channel of a Pub/Sub broker, and makes the calls on it."""

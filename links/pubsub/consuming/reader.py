@@ -2,7 +2,8 @@
 
 Pub/Sub routinely ends streams. The reader then opens another, without affecting outstanding messages. Reading never
 pauses, because an unread message cannot be leased. `end_stream` and `stop` half-close the stream and read the messages
-still in transit. Cancellation aborts the stream. `links.pubsub.connections.liveness` decides which streams count as failures.
+still in transit. Cancellation aborts the stream. `links.pubsub.connections.liveness` decides which streams count as
+failures.
 
 Leases do not depend on a stream, so the reader goes on through outages and refusals, and only notes them in `error`. It
 ends if the subscription or the connection is gone, because no message can be settled after that.

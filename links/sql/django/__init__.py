@@ -1,1 +1,1 @@
-"""A package."""
+"""Follows the databases of a Django project, in production and during its tests."""

@@ -1,1 +1,1 @@
-"""A package."""
+"""Declares tables and the roles of their columns, without I/O."""

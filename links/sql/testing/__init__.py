@@ -1,1 +1,1 @@
-"""A package."""
+"""Lets `App.testing` read queue tables and skip their delays."""

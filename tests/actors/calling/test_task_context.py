@@ -1,4 +1,6 @@
-"""Context variables stay inside the call that set them. `links.testing.conformance.context` checks this on every transport."""
+"""Context variables stay inside the call that set them. `links.testing.conformance.context` checks this on every
+transport.
+"""
 
 import logging
 from contextvars import ContextVar

@@ -1,1 +1,5 @@
-"""A package."""
+"""Claims rows by key, for ordered and fair tables.
+
+`search` finds the keys that have work, and `turns` and `laps` remember which come next. `ordered` and `fair` claim
+their rows.
+"""

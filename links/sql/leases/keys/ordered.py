@@ -1,6 +1,6 @@
-"""Claim the rows of an ordered table: only the head of each key, which `keyed_claims` has found.
+"""Claim the rows of an ordered table: only the head of each key, which `search` has found.
 
-`OrderedTurns` keeps the line of the table's keys, as `key_turns` describes. Only a key's first row, its *head*, may be
+`OrderedTurns` keeps the line of the table's keys, as `turns` describes. Only a key's first row, its *head*, may be
 claimed, so the line holds the heads that queries have found.
 """
 

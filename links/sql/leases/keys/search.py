@@ -1,6 +1,6 @@
 """Search an ordered or fair table for keys that have work, so that its keys take turns.
 
-`KeyStatements` finds each key's *head*, and `key_laps` explains *laps*, *pages* and *waiting* keys. A claim takes these
+`KeyStatements` finds each key's *head*, and `laps` explains *laps*, *pages* and *waiting* keys. A claim takes these
 steps, and stops as soon as it has enough rows:
 
 1. Lease the heads that have been read already, and then any rows without a key that have been noticed.

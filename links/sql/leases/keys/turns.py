@@ -1,7 +1,7 @@
 """Remember, between one link's claims, which keys of an ordered or fair table are served next.
 
 A key with many rows must not starve the others. So the keys that queries have found wait *in line* for their turns.
-`keyed_claims` runs the queries, and reports what has happened. `ordered_claims` and `fair_claims` keep the line itself.
+`search` runs the queries, and reports what has happened. `ordered` and `fair` keep the line itself.
 """
 
 from __future__ import annotations
