@@ -55,9 +55,7 @@ def test_the_reference_describes_every_member(name):
 def test_the_picture_has_the_layers_of_the_import_contract():
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     (layers,) = (each["layers"] for each in contracts if each.get("containers") == ["links.sql"])
-    not_drawn = {"pauses", "frameworks", "inbox_table", "jobs", "connection_types", "layout", "sqlalchemy_tables"}
-    not_drawn |= {"django_database", "django_flush", "django_settings", "django_tests", "limits", "own_tables"}
-    expected = [", ".join(name for name in re.findall(r"\w+", layer) if name not in not_drawn) for layer in layers]
+    expected = [", ".join(re.findall(r"\w+", layer)) for layer in layers]
     assert re.findall(r"<b>(.*?)</b>", read("diagrams/sql-layers.dot")) == expected
     assert all(f">{layer}<" in read("diagrams/sql-layers.svg") for layer in expected)
 
