@@ -13,8 +13,8 @@ from actors.schedules.schedule import Schedule
 from actors.state import SubscriptionState
 from actors.subscription import BatchSubscription, Subscription
 from actors.supervision.connection import connected
-from actors.typed_json import from_json, to_json
 from links.job import Job
+from links.typed_json import from_json, to_json
 from settlement.limits import Limit
 
 __all__ = [

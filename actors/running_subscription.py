@@ -53,8 +53,6 @@ from links.errors import ConnectionBroken, LinkError, LinkRefused
 from links.runtime import LINK, PROBLEMS, connection_of, resources_of
 from settlement.ledger import Ledger
 
-__all__ = ["RunningSubscription"]
-
 RECONNECT_WAIT: Final = 60.0
 """The seconds that a link waits for a new connection after finding its own broken, before it tries that again."""
 SLOW_ATTACH: Final = 5.0

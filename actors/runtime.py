@@ -42,8 +42,6 @@ from settlement.groups import alone, leaves, raise_bare
 from settlement.ledger import Ledger
 from settlement.outcomes import Duration
 
-__all__ = ["Instrument", "Runtime", "open_runtime"]
-
 R = TypeVar("R")
 
 

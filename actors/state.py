@@ -15,23 +15,6 @@ import attrs
 
 from settlement.circuit import Phase
 
-__all__ = [
-    "TRANSITIONS",
-    "Activity",
-    "Cause",
-    "Decision",
-    "Facts",
-    "LinkState",
-    "SessionEnd",
-    "SessionFacts",
-    "SubscriptionState",
-    "decide",
-    "is_attached",
-    "is_ready",
-    "is_suspended",
-    "state_after",
-]
-
 
 class SubscriptionState(StrEnum):
     """What a subscription is doing. Each member is also a string, such as `"winding down"`.

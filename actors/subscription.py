@@ -25,17 +25,6 @@ from settlement.limits import Limit
 from settlement.outcomes import Duration, Outcome, seconds
 from settlement.policy import Policy, positive
 
-__all__ = [
-    "AnyHandler",
-    "AnySubscription",
-    "BatchSubscription",
-    "Middleware",
-    "Subscription",
-    "check_handler",
-    "in_flight_limit",
-    "takes_headers",
-]
-
 R = TypeVar("R")
 T = TypeVar("T")
 M = TypeVar("M")

@@ -11,8 +11,6 @@ from settlement.delivery import Delivery
 from settlement.due_times import DUE_HEADER, LONGEST_DELAY, time_left
 from settlement.outcomes import Duration, due_time
 
-__all__ = ["DueTimes", "delay_of", "wall_time"]
-
 _NOTICEABLY_EARLY: Final = 1.0
 """The seconds by which a message must be early to cause a warning. No two clocks agree exactly."""
 

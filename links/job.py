@@ -9,8 +9,6 @@ from links.abc import Broker, Source
 from links.typed_json import encoder_for, from_json
 from settlement.sets import SetRoles
 
-__all__ = ["Job"]
-
 T = TypeVar("T")
 
 _NAME: Final = re.compile(r"(?!dead_)[A-Za-z][A-Za-z0-9_-]{0,39}")

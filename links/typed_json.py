@@ -34,8 +34,6 @@ from typing import Any, Final, TypeAlias, TypeVar, cast, overload
 
 from links.base.extras import missing_extra
 
-__all__ = ["from_json", "to_json"]
-
 T = TypeVar("T")
 
 _TEXT: Final = (bytes, bytearray, str)

@@ -19,8 +19,6 @@ from links.abc import Received
 from settlement.breaker import Breaker
 from settlement.circuit import Charge, Circuit, Phase
 
-__all__ = ["BreakerMember"]
-
 OPERATION: Final = "the service behind the breaker"
 
 

@@ -36,8 +36,6 @@ from actors.reporting.recorder import LedgerRecorder
 from links.abc import Received, log, log_fields
 from settlement.policy import Policy
 
-__all__ = ["QUIET", "WIND_DOWN", "Isolation", "Split", "split"]
-
 QUIET: Final = 1.0
 """The seconds without a crash suspect after which isolation ends. Doubled after each isolation that got none."""
 MAX_QUIET: Final = 8.0

@@ -22,8 +22,6 @@ from links.abc import Received, log, log_fields
 from settlement.limits import Limit
 from settlement.shares import Wish
 
-__all__ = ["Admission", "Keeper", "Waiting"]
-
 PATIENCE: Final = 0.5
 """The seconds for which a job at first keeps one limit's slot while it waits for another."""
 _LONG_SLOW_DOWN: Final = 600.0

@@ -20,8 +20,6 @@ from links.abc import Broker, log, log_fields
 from links.base.background import if_slow
 from links.errors import LinkError, LinkRefused
 
-__all__ = ["PauseFollower", "PauseTable"]
-
 INTERVAL: Final = 2.0
 """The seconds between two readings of the table of pauses."""
 SLOW: Final = 3.0

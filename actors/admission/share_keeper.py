@@ -34,8 +34,6 @@ from settlement.limits import Limit
 from settlement.shares import EXPIRY, TICK, Grant, Request, holder_name
 from settlement.spacing import AnswerTimes
 
-__all__ = ["ShareKeeper", "StoreCheck", "keepers_of"]
-
 SLOW: Final = 2.0
 """The seconds after which an unfinished renewal degrades the jobs."""
 STEADY_TICK: Final = 0.5

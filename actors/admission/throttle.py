@@ -8,8 +8,6 @@ import trio
 
 from settlement.circuit import Phase
 
-__all__ = ["Throttle"]
-
 CATCH_UP = 0.01
 """Seconds of unused rate that are carried over. Timers fire late, which would otherwise lower a high rate."""
 

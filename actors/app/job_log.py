@@ -24,8 +24,6 @@ from settlement.delivery import Delivery
 from settlement.groups import leaves
 from settlement.ledger import Ended
 
-__all__ = ["with_job_log"]
-
 _SPLIT: Final = "split"
 """The outcome of a delivery whose batch has failed, and that gets a call of its own instead of a final status."""
 

@@ -23,8 +23,6 @@ from actors.reporting.calls import keep_context
 from links.abc import log
 from links.runtime import PROBLEMS
 
-__all__ = ["HandlerTasks", "NoEventLoop", "never_began"]
-
 D = TypeVar("D")
 R = TypeVar("R")
 

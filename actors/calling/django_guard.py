@@ -31,8 +31,6 @@ from actors.calling.task_context import AFTER_CALL
 from actors.reporting.calls import CALL_REPORT
 from links.abc import log
 
-__all__ = ["guarding_django", "has_begun", "loaded_django_db", "unless_held"]
-
 _REMEDY: Final = (
     "Make the handler a plain def, or use App(…, loop='asyncio') and run each transaction in one call of sync_to_async"
 )

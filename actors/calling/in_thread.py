@@ -14,8 +14,6 @@ from actors.reporting.calls import keep_context
 from links.runtime import trio_function
 from settlement.callables import sync_call_problem
 
-__all__ = ["in_thread"]
-
 D = TypeVar("D")
 R = TypeVar("R")
 

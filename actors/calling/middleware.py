@@ -13,8 +13,6 @@ from links.runtime import guarded
 from settlement.delivery import Delivery
 from settlement.outcomes import UNDONE, Retry, per_delivery
 
-__all__ = ["with_middleware"]
-
 
 def with_middleware(subscription: AnySubscription) -> AnyHandler:
     """Return a subscription's handler, wrapped in its middleware.

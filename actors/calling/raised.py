@@ -21,8 +21,6 @@ from functools import lru_cache
 from types import FrameType, FunctionType, TracebackType
 from typing import Final, cast
 
-__all__ = ["RAISED", "Raised", "note_raised"]
-
 _RESUMABLE: Final = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _MOST_KEPT: Final = 8
 """The most exceptions that are kept for one call. Middleware may call the handler any number of times."""

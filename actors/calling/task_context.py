@@ -13,8 +13,6 @@ from typing import Any, Final
 
 import trio
 
-__all__ = ["AFTER_CALL", "TaskContext"]
-
 AFTER_CALL: Final[ContextVar[Callable[[], Exception | None]]] = ContextVar("trio_settlement.after_call")
 """A function that cleans up after the current handler call and its middleware, and may return an error to fail it.
 

@@ -21,8 +21,6 @@ from actors.admission.throttle import Throttle
 from actors.delivery.serial import SerialKeys
 from links.abc import Received
 
-__all__ = ["Backlog", "RateLimitedBacklog"]
-
 MAX_WAKING = 2
 """The most workers that are being woken at a time, without `Link.spreads`."""
 

@@ -14,8 +14,6 @@ from actors.delivery.delay_timer import DelayTimer
 from actors.delivery.messages import Republish
 from links.abc import Received, Settlement
 
-__all__ = ["Capacity"]
-
 MAX_SET_ASIDE = 1000
 """The most deliveries of a session that can be exempt from its in-flight limit.
 

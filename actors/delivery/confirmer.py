@@ -15,8 +15,6 @@ from actors.delivery.in_flight import InFlight
 from actors.delivery.messages import AwaitingConfirmation, receive_all
 from links.abc import Link
 
-__all__ = ["Confirmer"]
-
 INTERVAL: Final = 0.01
 """Seconds between confirmations, each of which costs a round trip."""
 

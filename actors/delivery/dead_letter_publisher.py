@@ -36,8 +36,6 @@ from links.errors import PublishNotAccepted
 from settlement.delivery import name_of
 from settlement.plans import Publish
 
-__all__ = ["DeadLetterPublisher"]
-
 
 class DeadLetterPublisher:
     """The dead-letter publisher of one link session."""

@@ -13,8 +13,6 @@ from actors.subscription import AnySubscription, takes_headers
 from links.abc import Received
 from settlement.delivery import Delivery, decoded
 
-__all__ = ["Decoder"]
-
 _MAKE_SYNCHRONOUS: Final = "make {} synchronous, and await in the handler instead"
 
 

@@ -31,8 +31,6 @@ from links.abc import log, log_fields
 from settlement.delivery import name_of
 from settlement.plans import Publish, Step, Wait
 
-__all__ = ["DelayTimer"]
-
 MAX_CONCURRENT_PUBLISHES = 16
 DEFAULT_CAPACITY = 1000
 """The most retry copies that may wait in the timer, for a source that does not set `Source.copies`."""

@@ -28,8 +28,6 @@ from links.errors import RolledBack
 from links.runtime import work_has_stopped
 from settlement.ledger import FinalStatus
 
-__all__ = ["Holder", "InFlight"]
-
 _GONE: Any = object()
 """The default for looking up a delivery that has left the table. None will not do, because it is a state."""
 

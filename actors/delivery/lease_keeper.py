@@ -53,8 +53,6 @@ from actors.reporting.blocking import BlockingWatch
 from links.abc import Link, Received, Source, log, log_fields
 from links.errors import OperationFailed
 
-__all__ = ["LeaseKeeper", "margin"]
-
 _RETRY_INTERVAL: Final = 1.0
 """The most seconds between the start of a renewal that has failed and the next one.
 

@@ -26,8 +26,6 @@ from actors.delivery.services import Services
 from links.abc import Received
 from settlement.shares import TICK
 
-__all__ = ["LimitedBacklog"]
-
 EARLY: Final = 0.04
 """How many seconds before its turn a message is claimed. It is less than any link allows for `Received.start_by`."""
 EMPTY_AFTER: Final = 0.08

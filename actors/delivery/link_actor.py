@@ -81,8 +81,6 @@ from settlement.circuit import Phase
 from settlement.groups import leaves
 from settlement.ledger import FinalStatus
 
-__all__ = ["LinkActor"]
-
 HEALTHY_AFTER: Final = 60.0
 """Seconds after which an idle link counts as healthy."""
 LONG_WAIT: Final = 60.0

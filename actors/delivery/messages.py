@@ -31,17 +31,6 @@ from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
 from settlement.plans import Step
 
-__all__ = [
-    "AwaitingConfirmation",
-    "Leased",
-    "LeasesLost",
-    "PendingSettlement",
-    "Republish",
-    "SettlementBatch",
-    "StepFinished",
-    "receive_all",
-]
-
 T = TypeVar("T")
 S_co = TypeVar("S_co", bound=Step, covariant=True)
 

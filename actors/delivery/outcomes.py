@@ -28,8 +28,6 @@ from settlement.outcomes import WAITED, DeadLetter, Retry, RetryAfter, no_outcom
 from settlement.plans import DelayIgnored, Plan, counted_anyway
 from settlement.policy import DEFAULT_FAIL_FAST, DEFAULT_RETRY, Answer, Ending, FailFast
 
-__all__ = ["Handled", "Outcomes"]
-
 _LOGGED_IDS = 5
 """The most delivery ids that a log line lists for a batch."""
 _RETRYING = (FinalStatus.RETRIED, FinalStatus.DELAYED)

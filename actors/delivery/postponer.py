@@ -15,8 +15,6 @@ from links.abc import Received, Settlement, Source
 from settlement.plans import Plan
 from settlement.policy import Policy
 
-__all__ = ["Postponer"]
-
 
 @attrs.frozen
 class Postponer:

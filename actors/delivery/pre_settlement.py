@@ -23,8 +23,6 @@ from links.abc import Link, Received, Settlement
 from settlement.ledger import FinalStatus
 from settlement.plans import Plan, Step, Wait
 
-__all__ = ["PreSettlement"]
-
 
 class PreSettlement:
     """The holder of all deliveries of one link session that are between their handler and their settlement."""

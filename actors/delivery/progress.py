@@ -17,8 +17,6 @@ from actors.delivery.outcomes import describe, fields_of
 from actors.delivery.services import Services
 from links.abc import log
 
-__all__ = ["Load", "obstacle", "watch_progress"]
-
 OPERATION: Final = "progress"
 CHECKS: Final = 10
 """How many times within `stuck_after` a session with deliveries in flight is checked."""

@@ -15,8 +15,6 @@ from settlement.delivery import name_of
 from settlement.failures import PLACE_HEADER
 from settlement.plans import Publish
 
-__all__ = ["PUBLISH_FAILED", "SLOW", "Publishers"]
-
 SLOW: Final = 5.0
 """Seconds after which a publish that is still unconfirmed degrades the subscription."""
 

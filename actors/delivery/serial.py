@@ -17,8 +17,6 @@ from actors.delivery.decoding import Decoder
 from links.abc import Received
 from settlement.delivery import Delivery
 
-__all__ = ["SerialKeys"]
-
 
 class SerialKeys:
     """The `serial_by` keys in use in one link session, and the deliveries that wait for them.

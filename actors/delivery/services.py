@@ -19,8 +19,6 @@ from actors.reporting.recorder import LedgerRecorder
 from actors.subscription import AnySubscription
 from actors.supervision.drain import Drain
 
-__all__ = ["Services"]
-
 
 @attrs.frozen
 class Services:

@@ -24,8 +24,6 @@ from settlement.delivery import Delivery, name_of
 from settlement.outcomes import Ack, RetryAfter
 from settlement.policy import Policy
 
-__all__ = ["StoredDelayRelay", "is_optional_relay", "relay_subscriptions"]
-
 CONCURRENCY: Final = 8
 REMOTE_CONCURRENCY: Final = 32
 """The concurrency for an optional store, which is in a remote service and needs no connection for each call."""

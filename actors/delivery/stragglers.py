@@ -21,8 +21,6 @@ from actors.supervision.supervisor import TRANSIENT
 if TYPE_CHECKING:
     from actors.delivery.worker import Worker
 
-__all__ = ["Detachable", "Stragglers"]
-
 
 class Stragglers:
     """The stragglers of one subscription."""

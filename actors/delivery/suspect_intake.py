@@ -14,8 +14,6 @@ from actors.delivery.intake import Intake
 from actors.state import Activity, SessionEnd
 from links.abc import Received
 
-__all__ = ["SuspectIntake"]
-
 _ATTEMPT: Final = attrgetter("delivery.attempt")
 
 

@@ -61,8 +61,6 @@ from settlement.ledger import FinalStatus
 from settlement.outcomes import SKIPPED, Ack, Drop, Retry, RetryAfter, is_outcome, is_postponement
 from settlement.plans import Plan, Wait
 
-__all__ = ["SingleWorker", "Worker", "WorkerContext"]
-
 ACK = Ack()
 _IDLE: Any = None
 """What an idle worker assigns to its local variables, so that its last delivery can be freed."""

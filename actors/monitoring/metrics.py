@@ -10,8 +10,8 @@ from typing import TypeAlias
 
 import trio
 
-from actors import Statistics
 from actors.monitoring.sampler import INTERVAL, Sampler, check_interval, monitored
+from actors.reporting.health import Statistics
 from actors.runtime import Instrument, Runtime, running_schedules, unconsumed
 from actors.schedules.scheduler import RunningSchedule
 from actors.subscription import AnyHandler, AnySubscription, limiting_of

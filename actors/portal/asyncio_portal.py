@@ -26,8 +26,6 @@ from links.runtime import trio_function
 from settlement.delivery import NO_HEADERS
 from settlement.outcomes import Duration
 
-__all__ = ["AsyncioPortal", "in_asyncio"]
-
 D = TypeVar("D")
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -13,8 +13,6 @@ from links.abc import Publisher
 from settlement.delivery import NO_HEADERS
 from settlement.outcomes import Duration
 
-__all__ = ["Portal"]
-
 P = ParamSpec("P")
 R = TypeVar("R")
 

@@ -15,8 +15,6 @@ import trio
 
 from links.abc import log, log_fields
 
-__all__ = ["BlockingWatch"]
-
 WATCH_FOR: Final = 3600.0
 """The seconds for which the steps of all trio tasks are timed after a late lease renewal."""
 REPEAT_AFTER: Final = 300.0

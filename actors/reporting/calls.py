@@ -16,8 +16,6 @@ from weakref import proxy
 from actors.reporting.recorder import LedgerRecorder
 from links.abc import Received, log, log_fields
 
-__all__ = ["CALL_REPORT", "CallReport", "keep_context", "keeping_context", "when_call_ends"]
-
 _Listener: TypeAlias = Callable[[Exception | None], None]
 
 

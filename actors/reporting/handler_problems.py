@@ -10,8 +10,6 @@ import trio
 from actors.errors import LinkGaveUp
 from actors.reporting.recorder import LedgerRecorder
 
-__all__ = ["HandlerProblems"]
-
 _STEADY: Final = 3.0
 """The seconds without a failure after which getting a connection ends an outage.
 

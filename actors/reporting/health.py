@@ -8,8 +8,6 @@ import attrs
 
 from actors.state import SubscriptionState
 
-__all__ = ["Health", "Problem", "RunningCall", "Statistics"]
-
 
 @attrs.frozen
 class Problem:

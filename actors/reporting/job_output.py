@@ -15,8 +15,6 @@ import attrs
 from actors.reporting.json_log import JOB_LOGGER
 from links.abc import Received
 
-__all__ = ["Call", "JobOutput", "Line"]
-
 _TEMPLATE: Final = "%s: delivery %s (attempt %d): %s after %.3f s%s"
 
 _log: Final = logging.getLogger(JOB_LOGGER)

@@ -13,8 +13,6 @@ from typing import Any, Final
 from links.abc import log
 from settlement.delivery import Delivery
 
-__all__ = ["JOB_LOGGER", "json_fields", "named_in_log", "naming_calls"]
-
 JOB_LOGGER: Final = f"{log.name}.jobs"
 """The name of the logger that writes a line for each delivery of each handler call."""
 _OWN_FIELDS: Final = ("subscription", "delivery_id", "attempt")

@@ -6,8 +6,6 @@ import os
 import socket
 from typing import TypedDict
 
-__all__ = ["Process", "this_process"]
-
 
 class Process(TypedDict):
     """A process, by the name of its host and its id there."""

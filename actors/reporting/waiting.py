@@ -16,8 +16,6 @@ from settlement.callables import sync_call_problem
 from settlement.ledger import Ledger
 from settlement.outcomes import Duration, seconds
 
-__all__ = ["wait_for", "wait_until"]
-
 _COUNTS: Final = tuple(attrs.fields_dict(Ledger))
 _GAUGES: Final = ("in_flight", "waiting")
 """The ledger's counts that can fall. `wait_for` treats their targets as maximums, and all others as minimums."""

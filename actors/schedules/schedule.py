@@ -15,8 +15,6 @@ from settlement.callables import argument_problem
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, check_unique_key
 from settlement.outcomes import Duration, seconds
 
-__all__ = ["Schedule"]
-
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MAX_NAME: Final = 200
 _SHORTEST = 0.001

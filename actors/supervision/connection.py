@@ -23,8 +23,6 @@ from links.runtime import Role, connection_of
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration
 
-__all__ = ["Connection", "connected", "keep_connected"]
-
 
 class Connection:
     """Keeps one broker connected, as one of its users.

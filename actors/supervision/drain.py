@@ -6,8 +6,6 @@ import trio
 
 from settlement.outcomes import Duration, seconds
 
-__all__ = ["DRAIN_RETRY_DELAY", "Drain"]
-
 DRAIN_RETRY_DELAY = 0.5
 """The longest wait between retries during a drain, in seconds."""
 

@@ -13,8 +13,6 @@ import trio
 
 from links.errors import LinkError, LinkRefused
 
-__all__ = ["StartUp", "refused_with"]
-
 _REFUSED: Final = WeakKeyDictionary[LinkRefused, set[Hashable]]()
 """For each error of a start-up, the participants that got it.
 

@@ -16,7 +16,7 @@ from links.amqp.addresses import Raw as Raw
 from links.amqp.addresses import Topic as Topic
 from links.amqp.broker import AmqpBroker as AmqpBroker
 from links.amqp.embedded.broker import EmbeddedBroker as EmbeddedBroker
-from links.amqp.embedded.broker import QueuePolicy as QueuePolicy
+from links.amqp.embedded.store import QueuePolicy as QueuePolicy
 from links.amqp.metadata import Metadata as Metadata
 from links.amqp.publisher import AmqpPublisher as AmqpPublisher
 from links.amqp.source import AmqpSource as AmqpSource

@@ -14,8 +14,6 @@ from links.amqp.engine.events import Terminus
 from links.amqp.vendors.rabbitmq import Peer
 from links.errors import LinkRefused
 
-__all__ = ["Address", "Queue", "Raw", "RoutedExchange", "Topic", "is_qualified", "is_text"]
-
 _MAX_KEY = 255
 """The maximum length of a RabbitMQ routing key, in bytes."""
 _QUEUES = "/queues/"

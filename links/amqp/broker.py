@@ -21,8 +21,6 @@ from settlement.amqp import AT_LEAST_ONCE, Delays, Settle
 from settlement.delays import Hold
 from settlement.policy import Policy
 
-__all__ = ["AmqpBroker"]
-
 
 class AmqpBroker(BaseBroker):
     """A client for an AMQP 1.0 broker.

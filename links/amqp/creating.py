@@ -21,8 +21,6 @@ from links.amqp.vendors.rabbitmq import DEFAULT_DELIVERY_LIMIT, Peer, has_strict
 from links.errors import LinkRefused
 from settlement.policy import Policy
 
-__all__ = ["creations"]
-
 _RABBITMQ: Final = Peer("RabbitMQ")
 _REFUSES_WHEN_FULL: Final = {"x-overflow": "reject-publish"}
 """The queue argument with which a full RabbitMQ queue refuses new messages, instead of discarding old ones.

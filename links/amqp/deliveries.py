@@ -18,8 +18,6 @@ from settlement.amqp import Accepted, Modified, Rejected
 from settlement.attempts import attempt
 from settlement.delivery import Delivery, new_delivery
 
-__all__ = ["can_be_counted", "delivery_time", "disposition", "due_at", "raw_of", "received", "without_inherited_count"]
-
 
 def received(
     arrivals: Sequence[Arrival], *, source: str, before: int, retry_header: str, counts: bool

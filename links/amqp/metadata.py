@@ -25,8 +25,6 @@ from links.amqp.wire.values import UBYTE, UINT, Symbol, Timestamp, symbol, unsig
 from settlement.delivery import Delivery
 from settlement.outcomes import as_optional_seconds, seconds
 
-__all__ = ["Metadata", "with_metadata"]
-
 _ID: Final = (str, bytes, int, UUID)
 _TYPES: Final[Mapping[str, tuple[type, ...]]] = {
     "message_id": _ID,

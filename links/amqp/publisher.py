@@ -30,8 +30,6 @@ from settlement.due_times import DUE_HEADER, LONGEST_DELAY, encode_due
 from settlement.failures import PLACE_HEADER, FailureRecord
 from settlement.plans import TooLong
 
-__all__ = ["AmqpPublisher", "Encoded"]
-
 _TO_FIELD: Final = 2
 """The index of the field `to` in a message's properties section."""
 _DECLARED: Final = ("/queues/", "/exchanges/")

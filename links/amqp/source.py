@@ -77,8 +77,6 @@ from settlement.outcomes import Duration, Retry, RetryAfter, as_seconds
 from settlement.plans import Plan, Publish, TooLong, counted_anyway
 from settlement.policy import Ending, Policy, is_uncounted, positive
 
-__all__ = ["DEFAULT_DELAYS", "AmqpSource"]
-
 DEFAULT_DELAYS: Final = Copies()
 """The default of a source's `delays`. It is compared by identity, because an explicit `Copies()` turns off warnings."""
 ARTEMIS_LARGE_MESSAGE: Final = 100_000

@@ -10,8 +10,6 @@ import trio
 
 from settlement.groups import alone, raise_bare
 
-__all__ = ["if_slow", "in_background"]
-
 
 @asynccontextmanager
 async def in_background(task: Callable[..., Any]) -> AsyncGenerator[None, None]:

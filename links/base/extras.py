@@ -11,8 +11,6 @@ from collections.abc import Mapping
 from importlib.util import find_spec
 from typing import Final
 
-__all__ = ["DJANGO_PREFERS_PSYCOPG", "REQUIREMENTS", "install_command", "missing_extra", "unsupported_version"]
-
 REQUIREMENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "json": ("msgspec>=0.19",),
     "amqp": ("python-qpid-proton>=0.40,<0.41",),

@@ -7,8 +7,6 @@ from typing import Any
 
 from settlement.delivery import Delivery
 
-__all__ = ["log", "log_fields"]
-
 _FIELDS = ("subscription", "delivery_id", "attempt")
 _CARRIER = "_trio_settlement_fields"
 """The attribute of a log record that carries the values of the library's fields until a filter unpacks them."""

@@ -39,8 +39,6 @@ from links.base.logs import log
 from links.errors import LinkError
 from settlement.groups import leaves
 
-__all__ = ["ConnectionState", "Role", "SharedConnection"]
-
 _CLOSING_STEPS: Final = 3
 """How many steps a transport is allowed for closing its connection, each of which may take a whole close timeout."""
 _CLOSING_SLACK: Final = 5.0

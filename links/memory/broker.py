@@ -13,10 +13,11 @@ from links.abc import ConnectionState, JobQueue, Publisher, QueueAdmin, Settleme
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.limit_store import LimitStore, LocalLimitStore
 from links.memory.admin import MemoryAdmin
+from links.memory.message import HoldingLink
 from links.memory.publisher import MemoryPublisher
 from links.memory.sets import MemorySets
 from links.memory.source import MemoryQueue
-from links.memory.store import HoldingLink, StoringBroker
+from links.memory.store import StoringBroker
 from links.memory.tested import TestedStores
 from links.set_store import InSets, SetStore
 from settlement.attempts import RETRY_HEADER
@@ -26,8 +27,6 @@ from settlement.memory import Delays
 from settlement.outcomes import Duration
 from settlement.outcomes import seconds as _seconds
 from settlement.sets import SetRoles
-
-__all__ = ["MemoryBroker"]
 
 _NATIVE = Native()
 

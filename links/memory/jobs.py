@@ -9,7 +9,8 @@ from typing import Any
 
 import trio
 
-from links.memory.store import MemoryMessage, MemoryStore
+from links.memory.message import MemoryMessage
+from links.memory.store import MemoryStore
 from links.waiting import (
     IS_CONTENDED,
     IS_GONE,

@@ -12,18 +12,6 @@ import attrs
 
 from settlement.memory import PutBack, Reject, SettlementAction
 
-__all__ = [
-    "Delivered",
-    "Entry",
-    "FinalStates",
-    "Published",
-    "Returned",
-    "Settled",
-    "SettlementFailed",
-    "Withdrawn",
-    "replay",
-]
-
 
 @attrs.frozen
 class Published:

@@ -15,8 +15,6 @@ from links.memory.store import MemoryStore, StoringBroker
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, check_unique_key
 from settlement.outcomes import Duration, due_time
 
-__all__ = ["MemoryPublisher"]
-
 T = TypeVar("T")
 
 

@@ -9,7 +9,8 @@ from typing import Any
 import trio
 
 from links.abc import Source
-from links.memory.store import MemoryMessage, StoringBroker
+from links.memory.message import MemoryMessage
+from links.memory.store import StoringBroker
 from links.set_store import Deletion, SetProgress, SetStore
 from settlement.delivery import Delivery
 

@@ -26,8 +26,6 @@ from settlement.outcomes import Duration, seconds
 from settlement.plans import Plan
 from settlement.policy import Ending, Policy, positive
 
-__all__ = ["MemoryQueue"]
-
 
 class MemoryQueue(Source[bytes]):
     """An in-memory source, created by `MemoryBroker.queue`. All links to a queue compete for its messages."""

@@ -38,8 +38,6 @@ from settlement.limits import Limit
 from settlement.outcomes import PARKED, aware
 from settlement.sets import PARKED_BEYOND, second_closing_job
 
-__all__ = ["HoldingLink", "MemoryMessage", "MemoryStore", "QueueFaults", "StoringBroker"]
-
 _STALE = 256
 """The number of stale entries that a lease heap may accumulate before it is rebuilt."""
 

@@ -18,8 +18,6 @@ from links.pubsub.source import PubSubSource
 from settlement.outcomes import Duration
 from settlement.policy import Policy
 
-__all__ = ["PubSubBroker"]
-
 
 class PubSubBroker(BaseBroker):
     """A broker for the topics and subscriptions of a Google Cloud project.

@@ -30,8 +30,6 @@ from links.pubsub.publisher import PubSubPublisher
 from links.pubsub.source import PubSubSource
 from settlement.policy import Policy
 
-__all__ = ["creations"]
-
 _ACK_DEADLINE: Final = 60
 """The ack deadline, in seconds, of a subscription that is created only to keep a topic's messages."""
 

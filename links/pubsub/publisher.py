@@ -15,8 +15,6 @@ from links.pubsub.connections.topology import get_resource, lacks_permission, la
 from links.pubsub.connections.wire import GET_TOPIC, raw
 from settlement.delivery import NO_HEADERS, OutgoingMessage
 
-__all__ = ["PubSubPublisher", "to_protobuf"]
-
 _MESSAGE = raw("PubsubMessage")
 
 

@@ -39,9 +39,6 @@ from settlement.policy import Ending, Policy, positive
 from settlement.prefetch import MAX_PREFETCH
 from settlement.pubsub import Facts, SettlementAction, check, decide
 
-__all__ = ["PubSubSource"]
-
-
 DEADLINES: Final = (10, 600)
 """The shortest and longest ack deadline that Pub/Sub accepts, in seconds."""
 _LIKELY_REFUSAL_WAIT: Final = 3.0

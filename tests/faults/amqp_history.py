@@ -26,7 +26,7 @@ import links.amqp.embedded.broker
 import links.amqp.embedded.exchange
 import links.amqp.embedded.store
 import links.due_times
-from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
+from links.amqp import EmbeddedBroker, QueuePolicy
 from links.amqp.embedded.exchange import Consumer as BrokerLink
 from links.amqp.embedded.server_connection import ServerConnection
 from links.amqp.embedded.store import Message, Store, StoredQueue

@@ -27,9 +27,9 @@ from trio.testing import MockClock
 
 from actors import Runtime, Subscription, connected, open_runtime
 from links.abc import Received
+from links.amqp import EmbeddedBroker, QueuePolicy
 from links.amqp.addresses import Queue
 from links.amqp.broker import AmqpBroker
-from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
 from links.amqp.engine.events import State
 from links.amqp.vendors.artemis import artemis_management
 from settlement import Ack, Delivery, Outcome

@@ -34,8 +34,6 @@ from settlement.attempts import RETRY_HEADER
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration, as_seconds, seconds
 
-__all__ = ["BaseBroker", "Password"]
-
 Password: TypeAlias = str | Callable[[], str | Awaitable[str]]
 
 DEFAULT_CONTAINER_ID: Final = "trio-settlement"

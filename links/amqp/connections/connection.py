@@ -35,8 +35,6 @@ from links.amqp.vendors.management import ConnectionManagement, lacks_permission
 from links.amqp.vendors.rabbitmq import Peer, QueueInfo
 from links.errors import LinkBroken, LinkRefused
 
-__all__ = ["ALARM", "ATTACH_TIMEOUT", "LOOKUP_RETRY_INTERVAL", "AmqpConnection"]
-
 ALARM: Final = "RabbitMQ has a memory or disk alarm, so it takes no messages and no management requests"
 
 LOOKUP_RETRY_INTERVAL: Final = 5.0

@@ -18,8 +18,6 @@ from links.amqp.engine.settings import Login
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from settlement.groups import leaves
 
-__all__ = ["check_context", "combined", "dial", "explain"]
-
 _HOST_MISMATCH: Final = frozenset({62, 64})
 """OpenSSL's codes for another host's certificate: X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH."""
 _NOT_TLS: Final = frozenset(

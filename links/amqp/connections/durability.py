@@ -13,8 +13,6 @@ from links.amqp.connections.connection import AmqpConnection
 from links.amqp.vendors.rabbitmq import persists_by_default
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 
-__all__ = ["DurabilityCheck"]
-
 LOOKUP_TIMEOUT: Final = 5.0
 """Seconds to wait for a queue's type before warning without it."""
 

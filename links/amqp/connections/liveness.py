@@ -19,8 +19,6 @@ import trio
 from links.amqp.engine.client_connection import ClientConnection
 from links.errors import ConnectionBroken, LinkRefused
 
-__all__ = ["DEFAULT_HEARTBEAT", "watch"]
-
 DEFAULT_HEARTBEAT: Final = 30.0
 REPLY_TIMEOUT: Final = 15.0
 """Seconds for which the broker may leave a request unanswered, unless `heartbeat` is above its default."""

@@ -21,8 +21,6 @@ from links.amqp.connections.connection import AmqpConnection
 from links.errors import ConnectionBroken, LinkError
 from settlement.groups import leaves
 
-__all__ = ["PasswordFunction", "keep_token_valid"]
-
 PASSWORD_TIMEOUT: Final = 30.0
 """Seconds allowed for one call of the `password` function."""
 MIN_RENEWAL_INTERVAL: Final = 1.0

@@ -18,8 +18,6 @@ from links.amqp.connections.connection import AmqpConnection
 from links.amqp.engine.sender import Sender, Sent
 from links.errors import ConnectionBroken, LinkError
 
-__all__ = ["SendQueue"]
-
 
 class _PendingMessage:
     """A message that is waiting to be sent."""

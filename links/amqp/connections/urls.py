@@ -24,8 +24,6 @@ import attrs
 from links.amqp.engine.settings import Login
 from links.base.urls import pasting_mistake
 
-__all__ = ["Target", "login", "parse"]
-
 _URL_FORMAT: Final = "amqp://[user[:password]@]host[:port][/vhost], or amqps:// for TLS"
 _PORTS: Final = {"amqp": 5672, "amqps": 5671}
 _MECHANISMS: Final = {"anonymous": "ANONYMOUS", "plain": "PLAIN", "external": "EXTERNAL"}

@@ -16,23 +16,6 @@ from settlement.delays import Copies, Hold, Native, Scheduled
 from settlement.outcomes import Drop, RetryAfter
 from settlement.policy import Policy, RetryDecision
 
-__all__ = [
-    "COPIES_IN_MEMORY",
-    "DROP_REQUEUES",
-    "SAFE_OVERFLOW",
-    "CopyNeed",
-    "artemis_crash_warning",
-    "artemis_retry_warning",
-    "broker_j_warnings",
-    "copy_need",
-    "early_cause",
-    "held_delay_warning",
-    "is_broker_j",
-    "overflow_warning",
-    "retries",
-    "startup_warnings",
-]
-
 _SAFE_DELAYS: Final = "pass delays=Hold(…) or delays=Stored(…) to avoid that, or delays=Copies() to accept it"
 COPIES_IN_MEMORY: Final = f"delayed retries wait in memory, so a crash loses them; {_SAFE_DELAYS}"
 SAFE_OVERFLOW: Final = "declare the queue with x-overflow reject-publish or a dead-letter exchange"

@@ -24,8 +24,6 @@ from links.amqp.connections.connection import AmqpConnection
 from links.amqp.vendors.artemis import ArtemisQueue, artemis_management
 from links.amqp.vendors.rabbitmq import QueueInfo
 
-__all__ = ["ArtemisCapacity", "RabbitCapacity", "drops_head", "drops_when_full", "usable_part"]
-
 _OVERHEAD: Final = 64
 """The bytes that RabbitMQ may count beyond the encoded message and its routing key."""
 _MAX_REMEMBERED_SIZES: Final = 100_000

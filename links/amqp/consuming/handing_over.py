@@ -19,8 +19,6 @@ from links.base.publishing import Confirmation
 from links.errors import LinkError
 from settlement.delivery import Delivery
 
-__all__ = ["HandOver", "StartCopy", "WaitingRetry"]
-
 _MAX_UNCONFIRMED: Final = 200
 """The most copies that await their confirmation at once. That many messages can be duplicated if the time runs out."""
 

@@ -13,8 +13,6 @@ from links.amqp.engine.handles import Arrival
 from links.amqp.vendors.rabbitmq import QueueInfo
 from settlement.prefetch import MAX_BYTES, replaceable
 
-__all__ = ["MAX_HELD", "WAIT_ELSEWHERE", "HeldDeliveries", "HoldLimit", "hold_limit"]
-
 MAX_HELD: Final = 1000
 """How many retries a job holds unsettled during their delays, unless its source was given its own `delays`."""
 _MAX_HELD_IF_BOUNDED: Final = 100

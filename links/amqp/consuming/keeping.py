@@ -43,8 +43,6 @@ from settlement.amqp import Kept
 from settlement.delivery import OutgoingMessage
 from settlement.prefetch import MAX_BYTES, MIB, replaceable
 
-__all__ = ["MAX_KEPT", "CopyPublisher", "KeptMessages"]
-
 MAX_KEPT: Final = 1000
 """How many retries a link keeps unsettled beyond its credit. Each further retry takes the place of a new delivery."""
 _DEFAULT_LIMIT: Final = HoldLimit(MAX_KEPT, MAX_BYTES)

@@ -52,8 +52,6 @@ from settlement.groups import alone, raise_bare
 from settlement.ledger import FinalStatus
 from settlement.prefetch import HORIZON
 
-__all__ = ["AmqpLink"]
-
 CONFIRM_TIMEOUT: Final = 60.0
 """Seconds allowed for the broker to confirm dispositions. This normally takes milliseconds."""
 DRAIN_TIMEOUT: Final = 1.0

@@ -18,8 +18,6 @@ from links.amqp.vendors.rabbitmq import STREAM_UNSUPPORTED
 from links.amqp.wire.sections import annotation_offsets
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 
-__all__ = ["QueueTypeProbe"]
-
 _OFFSET: Final = "x-stream-offset"
 
 

@@ -23,8 +23,6 @@ from links.amqp.engine.receiver import Receiver
 from links.amqp.wire.sections import was_acquired
 from settlement.prefetch import Pace, affordable, is_excessive, wanted
 
-__all__ = ["ReadAhead"]
-
 
 class ReadAhead:
     """Adapts one link's credit, up to `limit`, to the pace of handlers that process `slots` messages at once."""

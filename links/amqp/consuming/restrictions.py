@@ -14,8 +14,6 @@ from links.amqp.vendors.artemis import ArtemisQueue
 from links.amqp.vendors.rabbitmq import Peer, QueueInfo, releases_freely
 from settlement.prefetch import MAX_BYTES, MAX_PREFETCH
 
-__all__ = ["UNKNOWN_ON_ARTEMIS", "ArtemisLimit", "QueueRestrictions", "artemis_restrictions", "rabbitmq_restrictions"]
-
 _DEFAULT_MAX_DELIVERY_ATTEMPTS: Final = 10
 
 

@@ -8,8 +8,6 @@ from settlement.amqp import Modified, SettlementAction
 from settlement.ledger import FinalStatus
 from settlement.plans import Plan, Publish, TooLong, Wait
 
-__all__ = ["apply_size_limit"]
-
 
 def apply_size_limit(
     plan: Plan[SettlementAction], excess: Callable[[Publish], TooLong | None]

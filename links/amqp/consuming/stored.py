@@ -22,8 +22,6 @@ from links.errors import PublishNotAccepted
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.plans import TooLong
 
-__all__ = ["StoringPublisher", "address_of", "check_broker", "message_of"]
-
 _KINDS: Final[dict[str, type[Address]]] = {"amqp-queue": Queue, "amqp-topic": Topic, "amqp-raw": Raw}
 _BROKER: Final = "amqp-broker"
 _IDENTITY: Final = "amqp-broker-identity"

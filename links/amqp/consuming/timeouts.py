@@ -14,8 +14,6 @@ import trio
 from links.amqp.vendors.rabbitmq import QueueInfo
 from links.amqp.wire.values import UnsignedInt
 
-__all__ = ["RepeatedLosses", "own_timeout", "timeout_properties"]
-
 _DEFAULT_TIMEOUT: Final = 1800.0
 """RabbitMQ's default consumer timeout, in seconds."""
 _MAX_MILLISECONDS: Final = 2**32 - 1

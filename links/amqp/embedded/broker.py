@@ -24,8 +24,6 @@ from links.errors import LinkError
 from settlement.delivery import OutgoingMessage
 from settlement.outcomes import Duration, as_seconds
 
-__all__ = ["EmbeddedBroker", "QueuePolicy"]
-
 _NO_POLICY = QueuePolicy()
 _LOOPBACK: Final = "127.0.0.1"
 

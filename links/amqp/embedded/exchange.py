@@ -19,8 +19,6 @@ from links.amqp.engine.events import Condition, Disposition, Terminus
 from links.amqp.engine.handles import LinkHandle
 from links.errors import LinkError
 
-__all__ = ["ClientDisposition", "Consumer", "Exchange", "Outlet"]
-
 
 class Outlet(Protocol):
     """The part of a connection that the exchange uses."""

@@ -13,8 +13,6 @@ from typing import Final
 from links.amqp.wire.frames import Frame, Frames, WireError, fields_of, packed
 from links.amqp.wire.values import Undecodable, symbol, text
 
-__all__ = ["SaslServer"]
-
 _HEADER: Final = b"AMQP\x03\x01\x00\x00"
 # These are the descriptor codes of the SASL frames.
 _MECHANISMS = 0x40

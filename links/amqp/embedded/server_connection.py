@@ -36,8 +36,6 @@ from links.amqp.engine.settings import Settings
 from links.amqp.wire.sections import split
 from links.amqp.wire.values import Undecodable
 
-__all__ = ["ServerConnection"]
-
 _CREDIT = 256
 """The credit of each publishing link."""
 _MAX_BUFFERED = 1 << 20

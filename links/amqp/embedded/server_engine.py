@@ -31,8 +31,6 @@ from links.amqp.wire.frames import (
 )
 from links.amqp.wire.values import scalar, text
 
-__all__ = ["ServerEngine"]
-
 _WINDOW = 2**31 - 1
 """The session window, in transfers, that the embedded broker's replies to echo and drain requests announce."""
 _MAX_RANGE = 1 << 24

@@ -19,8 +19,6 @@ from links.amqp.wire.sections import HEADER, split, walk
 from links.amqp.wire.values import LIST, Timestamp, Undecodable, compound, elements, skip
 from settlement.delivery import OutgoingMessage
 
-__all__ = ["Message", "QueuePolicy", "Store", "StoredQueue", "decode_message", "with_delivery_count"]
-
 _NULL = b"\x40"
 _FALSE = b"\x42"
 _UINT = b"\x70"

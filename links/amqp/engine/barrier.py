@@ -13,8 +13,6 @@ import trio
 from links.amqp.engine.driver import Driver
 from links.amqp.engine.session import Session
 
-__all__ = ["SessionBarrier"]
-
 
 class SessionBarrier:
     """Confirms that the peer has read earlier frames, with one round trip at a time for all of a connection's links."""

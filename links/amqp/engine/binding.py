@@ -20,22 +20,6 @@ from links.amqp.engine.events import Condition
 from links.amqp.wire.values import Timestamp, UnsignedInt
 from links.base.extras import unsupported_version
 
-__all__ = [
-    "Pointer",
-    "condition_of",
-    "data_of",
-    "errors_of",
-    "ffi",
-    "lib",
-    "map_of",
-    "put_condition",
-    "put_data",
-    "put_map",
-    "put_symbols",
-    "symbols_of",
-    "text_of",
-]
-
 Pointer: TypeAlias = Any
 """A pointer to a proton object. It is false if NULL, and is compared and hashed by address."""
 

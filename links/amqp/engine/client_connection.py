@@ -51,8 +51,6 @@ from links.amqp.engine.receiver import Receiver
 from links.amqp.engine.sender import Sender
 from links.amqp.engine.session import Session
 
-__all__ = ["ClientConnection"]
-
 CHANNEL_REUSE_DELAY: Final = 0.1
 """Seconds to wait before reusing the channel of a session that has ended."""
 SESSION_END_TIMEOUT: Final = 5.0

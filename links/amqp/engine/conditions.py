@@ -9,8 +9,6 @@ from typing import Final
 
 from links.amqp.engine.events import Condition
 
-__all__ = ["ESTABLISHMENT_FAILED", "TRANSIENT_SASL_CODES", "refuses_connection", "refuses_link"]
-
 ESTABLISHMENT_FAILED: Final = "amqp:connection-establishment-failed"
 """The property of an open frame that is sent only so that a close frame can follow it."""
 TRANSIENT_SASL_CODES: Final = {2: "sys", 4: "sys-temp"}

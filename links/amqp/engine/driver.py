@@ -18,8 +18,6 @@ from links.amqp.engine.events import Arrived, Closed, Condition, CreditGranted, 
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from settlement.groups import alone, raise_bare
 
-__all__ = ["LINGER", "Driver"]
-
 LINGER: Final = 0.002
 """Seconds for which a non-urgent write is deferred, so that equal dispositions can share a frame."""
 FINAL_WRITE_TIMEOUT: Final = 1.0

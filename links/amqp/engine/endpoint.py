@@ -10,8 +10,6 @@ import trio
 from links.amqp.engine.driver import Driver
 from links.errors import LinkError
 
-__all__ = ["Endpoint"]
-
 
 class Endpoint:
     """A session or link end whose state changes can be awaited."""

@@ -30,8 +30,6 @@ from links.amqp.engine.events import (
 from links.amqp.engine.handles import Arrival, LinkHandle, SessionHandle
 from links.amqp.engine.states import disposition_of, opened_of, terminus_of
 
-__all__ = ["TOO_LONG", "UNEXPECTED_EOF", "EventReader"]
-
 TOO_LONG = "amqp:link:message-size-exceeded"
 _ABORTED = "connection aborted"
 _ABORTED_READ = -11  # PN_ABORTED, which the binding does not export

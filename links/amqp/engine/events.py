@@ -13,35 +13,6 @@ import attrs
 
 from links.amqp.engine.handles import Arrival, LinkHandle, SessionHandle
 
-__all__ = [
-    "ACCEPTED",
-    "DELIVERY_TIME",
-    "FAILED",
-    "REJECTED",
-    "RELEASED",
-    "Aborted",
-    "Arrived",
-    "Closed",
-    "Condition",
-    "CreditGranted",
-    "Disposition",
-    "DispositionOf",
-    "Drained",
-    "EchoConfirmed",
-    "Event",
-    "Failed",
-    "LinkAttached",
-    "LinkDetached",
-    "LinkRequested",
-    "Opened",
-    "RemotelySettled",
-    "SessionEnded",
-    "SessionOpened",
-    "State",
-    "Terminus",
-]
-
-
 # --- values ----------------------------------------------------------------------------------------------------------
 
 

@@ -27,8 +27,6 @@ from links.amqp.engine.handles import LinkHandle
 from links.amqp.wire.frames import ATTACH, FLOW, Frame, Frames, fields_of, link_state, reaches, with_echo
 from links.amqp.wire.values import scalar, text
 
-__all__ = ["FlowEcho"]
-
 
 class FlowEcho:
     """Tracks the echo requests of receivers and matches the peer's replies to them."""

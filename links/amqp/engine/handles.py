@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from typing import Any
 
-__all__ = ["Arrival", "LinkHandle", "SessionHandle"]
-
 
 class SessionHandle:
     """The engine's record of an AMQP session: proton's pointer, the session's state, and its links."""

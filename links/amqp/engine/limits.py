@@ -12,8 +12,6 @@ from links.amqp.wire.frames import BEGIN, Frame, fields_of
 from links.amqp.wire.values import scalar
 from links.errors import LinkRefused
 
-__all__ = ["check_links", "check_sessions", "record_link_limits"]
-
 _HANDLE_MAX = 4
 """The index of the field handle-max in a begin frame (AMQP 1.0 §2.7.2)."""
 _DEFAULT_HANDLE_MAX = 0xFFFFFFFF

@@ -17,8 +17,6 @@ from links.amqp.engine.handles import Arrival, LinkHandle
 from links.amqp.engine.session import Session, with_condition
 from links.errors import LinkBroken, LinkRefused
 
-__all__ = ["LinkEnd"]
-
 
 class LinkEnd(Endpoint):
     """The local end of a link. It ends no later than its session."""

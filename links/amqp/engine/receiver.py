@@ -18,8 +18,6 @@ from links.amqp.engine.link_end import LinkEnd
 from links.amqp.engine.session import Session
 from links.errors import LinkBroken, LinkRefused
 
-__all__ = ["Receiver"]
-
 
 class Receiver(LinkEnd):
     """Buffers and settles the deliveries from one address."""

@@ -14,8 +14,6 @@ from links.amqp.engine.link_end import LinkEnd
 from links.amqp.engine.session import Session
 from links.errors import LinkBroken, LinkError, LinkRefused
 
-__all__ = ["Sender", "Sent"]
-
 
 class Sent:
     """The pending outcome of a sent message."""

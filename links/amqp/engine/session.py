@@ -13,8 +13,6 @@ from links.amqp.engine.events import Condition
 from links.amqp.engine.handles import SessionHandle
 from links.errors import LinkBroken
 
-__all__ = ["Session", "with_condition"]
-
 
 class Session(Endpoint):
     """A locally begun session. It ends no later than its connection."""

@@ -6,8 +6,6 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
-__all__ = ["Login", "Settings"]
-
 
 @attrs.frozen
 class Login:

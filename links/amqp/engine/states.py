@@ -5,8 +5,6 @@ from __future__ import annotations
 from links.amqp.engine.binding import Pointer, condition_of, lib, map_of, put_symbols, symbols_of, text_of
 from links.amqp.engine.events import Disposition, Opened, State, Terminus
 
-__all__ = ["disposition_of", "opened_of", "put_terminus", "terminus_of"]
-
 
 def terminus_of(terminus: Pointer) -> Terminus | None:
     """Read a remote source or target. Return None if it is not set."""

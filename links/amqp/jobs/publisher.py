@@ -26,8 +26,6 @@ from settlement.amqp_jobs import amqp_priority
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
 from settlement.outcomes import Duration
 
-__all__ = ["JobPublisher"]
-
 _CLOSES_GROUP: Final = {11: b"\x70\xff\xff\xff\xff"}
 """The group-sequence that JMS calls -1, by its index in the properties section.
 

@@ -46,8 +46,6 @@ from settlement.plans import Plan
 from settlement.policy import Ending, Policy
 from settlement.prefetch import MAX_BYTES
 
-__all__ = ["JobSource"]
-
 _HOLD: Final = Hold(MAX_HELD)
 """The delays of a queue that may take an unsettled message back, after a time that clients cannot read."""
 _UNLIMITED_HOLD: Final = Hold(MAX_HELD, max_delay=LONGEST_DELAY)

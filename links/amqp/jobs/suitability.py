@@ -13,16 +13,6 @@ from links.amqp.vendors.artemis import ArtemisQueue
 from links.amqp.vendors.rabbitmq import Peer, QueueInfo, delays_natively, highest_priority
 from settlement.amqp_jobs import priorities
 
-__all__ = [
-    "dead_letter_problem",
-    "delay_problem",
-    "job_warning",
-    "loss_warning",
-    "priority_problem",
-    "sharing_problem",
-    "stream_warning",
-]
-
 _HIGHEST_ON_ARTEMIS: Final = 9
 _USE_SQL: Final = "or give the job a SQL broker with Job(…, broker=…)"
 

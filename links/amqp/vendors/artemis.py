@@ -26,8 +26,6 @@ from links.amqp.wire.sections import APPLICATION_PROPERTIES, PROPERTIES, VALUE, 
 from links.amqp.wire.typed import encode_value
 from links.errors import LinkBroken, LinkRefused
 
-__all__ = ["ArtemisManagement", "ArtemisQueue", "artemis_management"]
-
 _ADDRESS: Final = "activemq.management"
 _NOT_AUTHORIZED: Final = ("not authorized", "does not have permission")
 """Artemis's words for a missing permission, where it reports one as an internal error or a failed operation."""

@@ -23,8 +23,6 @@ from links.amqp.wire.typed import decode_value, encode_value
 from links.amqp.wire.values import Undecodable, symbol
 from settlement.failures import FailureRecord
 
-__all__ = ["DEATH_RECORDS", "Death", "death_of", "with_deaths_inherited"]
-
 _INHERITED: Final = "x-opt-inherited-death"
 """The annotation in which a copy notes the `Death.serial` of the broker's latest move of its original."""
 _AMQP: Final = ("x-opt-ORIG-QUEUE", "x-opt-ORIG-ADDRESS", "x-opt-ORIG-MESSAGE-ID", "x-opt-ACTUAL-EXPIRY")

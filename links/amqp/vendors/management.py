@@ -30,8 +30,6 @@ from links.amqp.wire.sections import PROPERTIES, VALUE, split, walk
 from links.amqp.wire.values import LIST, MAP, NULL, Undecodable, compound, items, scalar, string
 from links.errors import LinkBroken, LinkRefused
 
-__all__ = ["ConnectionManagement", "Management", "lacks_permission", "management"]
-
 REQUEST_TIMEOUT: Final = 10.0
 """Seconds to wait for a response."""
 _COUNT_TIMEOUT: Final = 0.25

@@ -12,8 +12,6 @@ from typing import Final
 from links.amqp.wire.sections import annotation_offsets
 from links.amqp.wire.values import scalar
 
-__all__ = ["LOCK_MARGIN", "LockLosses", "locked_until"]
-
 LOCK_MARGIN: Final = 0.5
 """Seconds that must remain of a lock for a disposition to be sent and confirmed."""
 _REPEATED: Final = 3

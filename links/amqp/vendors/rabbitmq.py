@@ -14,21 +14,6 @@ from typing import Final, cast
 
 import attrs
 
-__all__ = [
-    "STREAM_UNSUPPORTED",
-    "Peer",
-    "QueueInfo",
-    "counts",
-    "delays_natively",
-    "delivery_limit_warning",
-    "has_consumer_timeout",
-    "has_strict_priorities",
-    "highest_priority",
-    "persists_by_default",
-    "queue_info",
-    "releases_freely",
-]
-
 STREAM_UNSUPPORTED: Final = (
     "RabbitMQ streams are not supported, because they never redeliver a retried or unsettled message; consume from "
     "a quorum or classic queue bound to the same exchange, or use a stream client"

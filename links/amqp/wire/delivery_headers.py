@@ -10,8 +10,6 @@ from links.amqp.wire.headers import Headers, field
 from links.amqp.wire.sections import annotation_offsets, split
 from links.amqp.wire.values import Undecodable, is_utf8, text
 
-__all__ = ["DeliveryHeaders"]
-
 _FIELDS: Final = {"subject": 3, "content-encoding": 7, "creation-time": 9}
 """The fields of the properties section that a delivery shows as read-only headers, with their indexes."""
 

@@ -12,8 +12,6 @@ from links.amqp.wire.editing import entries, with_fields, with_map
 from links.amqp.wire.sections import APPLICATION_PROPERTIES, MESSAGE_ANNOTATIONS, PROPERTIES, walk
 from links.amqp.wire.values import NULL, STRING, SYMBOL, Undecodable, elements, skip, symbol, text, variable
 
-__all__ = ["without_directives", "without_routing_type"]
-
 _NULL: Final = bytes((NULL,))
 _EXPIRY_FIELD: Final = 8
 _EXPIRY: Final = "absolute-expiry-time"

@@ -10,8 +10,6 @@ from collections.abc import Callable, Mapping
 from links.amqp.wire.sections import walk
 from links.amqp.wire.values import LIST, MAP, NULL, check, compound, elements, open_compound, skip, text
 
-__all__ = ["described", "entries", "with_entries", "with_fields", "with_map", "without_entries"]
-
 
 def described(section: int, value: bytes) -> bytes:
     """Return a section with this code and encoded value."""

@@ -12,29 +12,6 @@ from typing import Final, NamedTuple
 
 from links.amqp.wire.values import LIST, compound, elements, scalar, skip
 
-__all__ = [
-    "ATTACH",
-    "BEGIN",
-    "DISPOSITION",
-    "FLOW",
-    "TRANSFER",
-    "Frame",
-    "FramePicker",
-    "Frames",
-    "LinkState",
-    "WireError",
-    "drains",
-    "fields_of",
-    "flow_frame",
-    "incoming_window",
-    "link_state",
-    "packed",
-    "reaches",
-    "uint",
-    "wants_echo",
-    "with_echo",
-]
-
 BEGIN: Final = 0x11
 ATTACH: Final = 0x12
 FLOW: Final = 0x13

@@ -11,8 +11,6 @@ from collections.abc import Iterator, Mapping
 from links.amqp.wire.values import LIST, STRING, element, items, open_compound, text
 from settlement.attempts import header_count
 
-__all__ = ["GROUP_ID", "WELL_KNOWN", "Headers", "copies", "field", "identity"]
-
 WELL_KNOWN = {
     "message-id": 0,
     "reply-to": 4,

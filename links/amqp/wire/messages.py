@@ -43,8 +43,6 @@ from links.amqp.wire.values import (
 )
 from settlement.delivery import OutgoingMessage
 
-__all__ = ["copy", "encode", "with_annotation", "with_properties"]
-
 _NULL = bytes((NULL,))
 _TRUE = b"\x41"
 _FALSE = b"\x42"

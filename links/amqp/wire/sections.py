@@ -37,22 +37,6 @@ from links.amqp.wire.values import (
     text,
 )
 
-__all__ = [
-    "APPLICATION_PROPERTIES",
-    "DELIVERY_ANNOTATIONS",
-    "HEADER",
-    "MESSAGE_ANNOTATIONS",
-    "PROPERTIES",
-    "Part",
-    "Properties",
-    "Sections",
-    "annotation_offsets",
-    "quick",
-    "split",
-    "walk",
-    "was_acquired",
-]
-
 # These are the descriptor codes of the sections, in the order in which a message must have them.
 HEADER = 0x70
 DELIVERY_ANNOTATIONS = 0x71

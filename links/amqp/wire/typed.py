@@ -28,8 +28,6 @@ from links.amqp.wire.values import (
     variable,
 )
 
-__all__ = ["decode_value", "encode_value"]
-
 _MAX_DEPTH: Final = 16
 """How deeply lists, maps and arrays may be nested in a value that is encoded or decoded."""
 _SHORT_ARRAY: Final = 0xE0

@@ -21,32 +21,6 @@ from uuid import UUID
 
 import attrs
 
-__all__ = [
-    "LIST",
-    "MAP",
-    "NULL",
-    "Other",
-    "Symbol",
-    "Timestamp",
-    "Undecodable",
-    "UnsignedInt",
-    "Value",
-    "check",
-    "compound",
-    "element",
-    "elements",
-    "is_utf8",
-    "items",
-    "open_compound",
-    "scalar",
-    "skip",
-    "string",
-    "symbol",
-    "text",
-    "unsigned",
-    "variable",
-]
-
 
 class Undecodable(ValueError):
     """A message is malformed or has an unsupported body type. The error never includes message content."""

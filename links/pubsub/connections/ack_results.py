@@ -15,8 +15,6 @@ import attrs
 from links.abc import Verdict
 from links.errors import LeaseLost, NotApplied, SettlementUnknown
 
-__all__ = ["MAX_IDS", "NOT_SENT", "TRANSIENT_CODES", "AckResult", "Failure", "chunks", "results_for", "verdict"]
-
 MAX_IDS: Final = 2_500
 """Maximum number of ack IDs per request."""
 _MAX_BYTES: Final = 480 * 1024

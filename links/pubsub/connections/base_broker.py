@@ -26,9 +26,6 @@ from links.pubsub.connections.sender import Sender
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration, seconds
 
-__all__ = ["BaseBroker"]
-
-
 _DEFAULT_ENDPOINT: Final = "pubsub.googleapis.com:443"
 _SCOPES: Final = ("https://www.googleapis.com/auth/pubsub",)
 _EMULATOR_VARIABLE: Final = "PUBSUB_EMULATOR_HOST"

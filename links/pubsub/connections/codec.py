@@ -13,17 +13,6 @@ import attrs
 from links.errors import PublishNotAccepted
 from settlement.delivery import OutgoingMessage, check_message
 
-__all__ = [
-    "ATTEMPT_HEADER",
-    "KEY_HEADER",
-    "MAX_BYTES",
-    "Fields",
-    "encode",
-    "encode_copy",
-    "find_violation",
-    "headers_of",
-]
-
 MAX_BYTES: Final = 10_000_000
 """Maximum size of a message, and of a publish request, in bytes."""
 _MAX_ATTRIBUTES: Final = 100

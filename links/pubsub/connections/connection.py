@@ -25,18 +25,6 @@ from links.pubsub.connections.asyncio_bridge import AsyncioBridge
 from links.pubsub.connections.liveness import PROBE_TIMEOUT, Step, next_step
 from links.pubsub.connections.wire import Method, failure_of
 
-__all__ = [
-    "READY_TIMEOUT",
-    "SILENT",
-    "CallFailed",
-    "Channel",
-    "PubSubConnection",
-    "connect",
-    "is_cancelled",
-    "routing",
-    "until_ready",
-]
-
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", -1),
     ("grpc.max_send_message_length", -1),

@@ -13,8 +13,6 @@ import attrs
 
 from links.pubsub.connections.ack_results import NOT_SENT, Failure
 
-__all__ = ["MUTE_AFTER", "PROBE_TIMEOUT", "Step", "StreamRecord", "is_outage", "next_step"]
-
 PROBE_TIMEOUT: Final = 10
 """Seconds for which a probe may be unanswered before its connection is replaced."""
 _SLOWEST_UPLOAD: Final = 25_000

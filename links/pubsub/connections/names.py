@@ -8,8 +8,6 @@ from __future__ import annotations
 import re
 from typing import Final, Literal, TypeAlias
 
-__all__ = ["Kind", "check_project", "namesake", "resource_name"]
-
 Kind: TypeAlias = Literal["topic", "subscription"]
 
 _ID: Final = re.compile(r"(?!goog)[A-Za-z][A-Za-z0-9._~+%-]{2,254}")

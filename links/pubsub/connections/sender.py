@@ -24,8 +24,6 @@ from links.pubsub.connections.connection import CallFailed, PubSubConnection
 from links.pubsub.connections.wire import PUBLISH
 from links.pubsub.consuming.reader import backoff
 
-__all__ = ["Sender"]
-
 _MAX_BATCH_MESSAGES: Final = 1_000
 """Pub/Sub's limit on messages per request."""
 _MAX_BATCH_BYTES: Final = MAX_BYTES - 2_000

@@ -33,25 +33,6 @@ from links.pubsub.connections.wire import (
 )
 from settlement.backoff import Backoff
 
-__all__ = [
-    "DeadLetterPolicy",
-    "SubscriptionSettings",
-    "create_dead_letter_subscription",
-    "create_missing",
-    "create_subscription",
-    "create_topic",
-    "create_with_longest_retention",
-    "get_resource",
-    "lacks_permission",
-    "lacks_subscription",
-    "link_error",
-    "list_subscriptions",
-    "read_settings",
-    "set_dead_letter_policy",
-    "settings_of",
-    "status_of",
-]
-
 _POLICY = raw("DeadLetterPolicy")
 _ADVICE_TIMEOUT: Final = 10.0
 """Seconds to spend on finding out whether a topic has a subscription."""

@@ -21,27 +21,6 @@ from google.rpc import error_details_pb2, status_pb2  # pyright: ignore[reportMi
 
 from links.pubsub.connections.ack_results import Failure
 
-__all__ = [
-    "ACKNOWLEDGE",
-    "CREATE_SUBSCRIPTION",
-    "CREATE_TOPIC",
-    "DETAILS",
-    "EXACTLY_ONCE",
-    "GET_SUBSCRIPTION",
-    "GET_TOPIC",
-    "LIST_TOPIC_SUBSCRIPTIONS",
-    "MODIFY_ACK_DEADLINE",
-    "PROTOCOL_VERSION_1",
-    "PUBLISH",
-    "STREAMING_PULL",
-    "TEST_PERMISSIONS",
-    "UPDATE_SUBSCRIPTION",
-    "Method",
-    "failure_of",
-    "protocol_version",
-    "raw",
-]
-
 DETAILS: Final = "grpc-status-details-bin"
 """The trailing metadata key that holds status details."""
 EXACTLY_ONCE: Final = "EXACTLY_ONCE_ACKID_FAILURE"

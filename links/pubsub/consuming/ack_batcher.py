@@ -28,8 +28,6 @@ from links.pubsub.connections.wire import ACKNOWLEDGE, MODIFY_ACK_DEADLINE, Meth
 from links.pubsub.consuming.outstanding import MessageState, Outstanding
 from links.pubsub.consuming.reader import backoff
 
-__all__ = ["AckBatcher"]
-
 _CALL_TIMEOUT: Final = 10.0
 """Seconds to wait for the response to one call."""
 _MIN_RETRY_TIME: Final = 5.0

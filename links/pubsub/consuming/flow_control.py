@@ -33,8 +33,6 @@ from typing import Final
 from links.pubsub.consuming.outstanding import Outstanding
 from settlement.prefetch import HORIZON, Pace, is_excessive, wanted
 
-__all__ = ["FlowControl"]
-
 _LONGEST_GAP: Final = 15.0
 """The most seconds that a new stream is assumed to need to start. Longer silence means an empty subscription."""
 _PAYBACK: Final = 3

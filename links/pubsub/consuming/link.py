@@ -45,8 +45,6 @@ from links.runtime import LINK
 from settlement.prefetch import HORIZON
 from settlement.pubsub import Acknowledge
 
-__all__ = ["PubSubLink"]
-
 _RECEIPT_DELAY: Final = 0.25
 """Seconds before the first lease extension of new messages. Those that are settled in this time need none."""
 _RECEIPT_RETRY_DELAY: Final = 0.5

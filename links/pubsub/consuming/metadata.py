@@ -7,8 +7,6 @@ from typing import Any, Final
 
 from settlement.delivery import Delivery
 
-__all__ = ["PublishedAt", "publish_time"]
-
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 

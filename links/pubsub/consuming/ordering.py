@@ -27,8 +27,6 @@ from typing import Final, Generic, TypeVar
 
 import attrs
 
-__all__ = ["ORDER_WAIT", "OrderingQueues"]
-
 T = TypeVar("T")
 
 ORDER_WAIT: Final = 60.0

@@ -31,8 +31,6 @@ from links.pubsub.consuming.ordering import ORDER_WAIT, OrderingQueues
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, new_delivery
 
-__all__ = ["MessageState", "Outstanding"]
-
 _MAX_BACKOFF: Final = 600.0
 """The longest retry backoff that Pub/Sub allows, in seconds. It is assumed if the settings cannot be read."""
 

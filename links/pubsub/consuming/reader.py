@@ -36,8 +36,6 @@ from links.pubsub.connections.liveness import MUTE_AFTER, StreamRecord, is_outag
 from links.pubsub.connections.topology import link_error
 from links.pubsub.connections.wire import STREAMING_PULL, failure_of
 
-__all__ = ["Reader", "backoff"]
-
 _HEARTBEAT: Final = 10.0
 """Seconds between heartbeats. Google's clients wait 30 s, which would be too long to notice a silent stream."""
 _FIRST_HEARTBEAT: Final = 1.0

@@ -19,8 +19,6 @@ import attrs
 from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.scheduler import Scheduler
 
-__all__ = ["Backlog", "BacklogEntry", "Consumer"]
-
 _INVALID: Final = "PERMANENT_FAILURE_INVALID_ACK_ID"
 _PADDING: Final = "x" * 150
 """The filler that makes the embedded service's ack IDs about as long as real ones."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-__all__ = ["ServiceError"]
-
 
 class ServiceError(Exception):
     """A failed call. `code` is a gRPC status name; `ids` maps failed ack IDs to reasons (exactly-once delivery)."""

@@ -9,8 +9,6 @@ import attrs
 
 from settlement.outcomes import Duration, seconds
 
-__all__ = ["Fault", "Faults"]
-
 
 @attrs.frozen
 class Fault:

@@ -6,8 +6,6 @@ import heapq
 from collections.abc import Callable
 from itertools import count
 
-__all__ = ["Scheduler"]
-
 
 class Scheduler:
     """A heap of callbacks, ordered by due time in seconds."""

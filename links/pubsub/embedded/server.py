@@ -13,8 +13,6 @@ from links.pubsub.connections.asyncio_bridge import open_bridge
 from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.service import Service
 
-__all__ = ["EmbeddedPubSub"]
-
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", -1),
     ("grpc.max_send_message_length", -1),

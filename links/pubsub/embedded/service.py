@@ -30,8 +30,6 @@ from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.store import Store
 from settlement.outcomes import as_seconds
 
-__all__ = ["Service"]
-
 _RECEIVED: Final = raw("ReceivedMessage")
 _RESPONSE: Final = raw("StreamingPullResponse")
 _PROPERTIES: Final = _RESPONSE.SubscriptionProperties

@@ -16,8 +16,6 @@ from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.scheduler import Scheduler
 from settlement.pubsub import CAP_RANGE
 
-__all__ = ["Store"]
-
 _MESSAGE = raw("PubsubMessage")
 _MAX_MESSAGES: Final = 1_000
 _DEAD_LETTER_PREFIX: Final = "CloudPubSubDeadLetterSource"

@@ -9,8 +9,6 @@ from typing import Any
 from links.abc import Received
 from links.pubsub.consuming.link import PubSubLink
 
-__all__ = ["KeepingLink"]
-
 
 class KeepingLink(PubSubLink):
     """The base class of the links of a job and of its relay. See `PubSubLink` for the arguments.

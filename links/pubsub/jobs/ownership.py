@@ -15,8 +15,6 @@ from links.pubsub.connections.names import namesake
 from links.pubsub.connections.topology import SubscriptionSettings, get_resource, list_subscriptions, settings_of
 from links.pubsub.connections.wire import GET_SUBSCRIPTION
 
-__all__ = ["filter_warning", "is_foreign", "keeper_problem", "topic_problem", "visible_settings"]
-
 _DELETED_TOPIC: Final = "_deleted-topic_"
 """What Pub/Sub reports as the topic of a subscription whose topic has been deleted."""
 _RECREATE: Final = "delete the subscription and run `trio-settlement create`"

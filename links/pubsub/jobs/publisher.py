@@ -28,8 +28,6 @@ from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
 from settlement.due_times import DUE_HEADER, encode_due
 from settlement.outcomes import Duration
 
-__all__ = ["JobPublisher", "ReturningPublisher"]
-
 
 class JobPublisher(PubSubPublisher):
     """Publishes to the topic of a job's subscription, unless it is known that nothing would store the messages.

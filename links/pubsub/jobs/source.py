@@ -48,8 +48,6 @@ from settlement.pubsub_jobs import (
     delivery_limit,
 )
 
-__all__ = ["JobSource"]
-
 _MAX_KEPT: Final = 1000
 """How many waiting retries a link holds beyond its prefetch. Each further one takes the place of a new message."""
 _RELEASED_LIMIT: Final = 5

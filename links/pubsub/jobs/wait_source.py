@@ -35,8 +35,6 @@ from settlement.prefetch import MAX_PREFETCH
 from settlement.pubsub import Nack
 from settlement.pubsub_jobs import Keep, Renew, decide_waiting
 
-__all__ = ["WaitSource"]
-
 _RETURNING: Final = "returning waiting messages"
 
 

@@ -33,8 +33,6 @@ from links.pubsub.publisher import PubSubPublisher
 from settlement.delivery import OutgoingMessage
 from settlement.pubsub_jobs import LONGEST_KEEP
 
-__all__ = ["LOOKUP_INTERVAL", "LOOKUP_RETRY_INTERVAL", "LOOKUP_TIMEOUT", "CopyPublisher", "WaitTopic", "has_backoff"]
-
 LOOKUP_INTERVAL: Final = 60.0
 """Seconds for which a lookup is trusted. A project's quota allows only a few thousand such requests a minute."""
 LOOKUP_TIMEOUT: Final = 5.0

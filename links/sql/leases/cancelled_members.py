@@ -21,8 +21,6 @@ from links.sql.leases.submissions import LeaseSubmissions
 from links.sql.model.session import Session
 from settlement.delivery import CANCELLED
 
-__all__ = ["delete_if_cancelled"]
-
 
 def delete_if_cancelled(
     deliveries: Iterable[Received[Any]],

@@ -20,17 +20,6 @@ from psycopg import pq
 
 from links.base.extras import unsupported_version
 
-__all__ = [
-    "TOO_MANY_RESULTS",
-    "Adapters",
-    "Ready",
-    "Wait",
-    "error_of",
-    "force_autocommit",
-    "set_verbosity",
-    "wait_timeout",
-]
-
 _SUPPORTED: Final = ">=3.2.1,<=3.3.11"
 """The psycopg releases known to work. Any other release that passes the check is accepted too."""
 _IN_PACKAGE: Final = (
@@ -65,7 +54,8 @@ def _check() -> None:
 _check()
 
 from psycopg.adapt import PyFormat, Transformer  # noqa: E402 -- after the check
-from psycopg.waiting import Ready, Wait  # noqa: E402 -- after the check
+from psycopg.waiting import Ready as Ready  # noqa: E402, PLC0414 -- after the check, for the other modules too
+from psycopg.waiting import Wait as Wait  # noqa: E402, PLC0414 -- the same
 
 
 def force_autocommit(connection: Any) -> None:

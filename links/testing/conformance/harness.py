@@ -13,8 +13,6 @@ from links.abc import Broker, Publisher, SettlementMode, Source
 from settlement.attempts import RETRY_HEADER
 from settlement.outcomes import as_optional_seconds, as_seconds
 
-__all__ = ["Capabilities", "Harness", "RetryLimitSupport", "Routing"]
-
 
 class Routing(Enum):
     """How messages are distributed between two subscriptions to one queue.

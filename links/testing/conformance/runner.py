@@ -26,8 +26,6 @@ from settlement.groups import leaves
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Duration, as_optional_seconds, as_seconds
 
-__all__ = ["Check", "CheckContext", "ConformanceError", "Recorder", "check"]
-
 CLOSE_TIMEOUT = 5.0
 """The seconds that the checks allow for closing a link or a connection."""
 MARKER = b"marker"

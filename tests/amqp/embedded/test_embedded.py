@@ -10,7 +10,7 @@ import trio.testing
 
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
-from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
+from links.amqp import EmbeddedBroker, QueuePolicy
 from links.amqp.embedded.store import with_delivery_count
 from links.amqp.engine.events import (
     ACCEPTED,

@@ -13,7 +13,7 @@ from tests.support.waiting import PATIENCE
 
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
-from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
+from links.amqp import EmbeddedBroker, QueuePolicy
 from links.amqp.engine.client_connection import ClientConnection
 from links.amqp.engine.engine import Engine
 from links.amqp.engine.events import ACCEPTED, FAILED, REJECTED, Terminus

@@ -14,11 +14,11 @@ import trio.testing
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from actors import Subscription, open_runtime
+from links.amqp import EmbeddedBroker, QueuePolicy
 from links.amqp.addresses import Queue, Raw, Topic
 from links.amqp.broker import AmqpBroker
 from links.amqp.connections.connection import AmqpConnection
 from links.amqp.deliveries import disposition
-from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
 from links.amqp.engine.binding import lib
 from links.amqp.engine.client_connection import ClientConnection
 from links.amqp.engine.engine import Engine
