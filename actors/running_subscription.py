@@ -18,13 +18,12 @@ from actors.admission.breaker import BreakerMember
 from actors.admission.isolation import Isolation
 from actors.admission.limits import Admission
 from actors.admission.throttle import Throttle
-from actors.delivery.batch_worker import BatchWorker
+from actors.delivery.caller import Caller
 from actors.delivery.delay_timer import DelayTimer
 from actors.delivery.link_actor import LinkActor
 from actors.delivery.publishing import Publishers
 from actors.delivery.services import Services
 from actors.delivery.stragglers import Stragglers
-from actors.delivery.worker import Worker
 from actors.errors import LinkGaveUp
 from actors.events import EventDispatcher, StateChanged
 from actors.reporting.blocking import BlockingWatch
@@ -216,7 +215,7 @@ class RunningSubscription:
     async def _until_a_slot_is_free(self) -> None:
         """Wait while stragglers have all slots, so that a link does not take messages that it cannot start."""
         try:
-            while (count := len(self._stragglers.workers)) >= self.subscription.concurrency:
+            while (count := len(self._stragglers.callers)) >= self.subscription.concurrency:
                 self._report_waiting(count)
                 with self._stragglers.until_one_ends():
                     await trio.sleep_forever()
@@ -389,8 +388,7 @@ class RunningSubscription:
     @property
     def filling(self) -> int:
         """The number of deliveries in a batch that only waits for more of them, or 0 if there is no such batch."""
-        workers = () if self._session is None else self._session.pool.workers
-        return next((each.collector.filling for each in workers if isinstance(each, BatchWorker)), 0)
+        return 0 if self._session is None else self._session.pool.filling
 
     def skip_batch_wait(self) -> None:
         """Start the batch that is being filled, if there is one, without waiting for more deliveries."""
@@ -419,20 +417,20 @@ class RunningSubscription:
         session = self._session
         return session is not None and session.has_received_since(time)
 
-    def _busy_workers(self) -> list[Worker]:
-        """Return the workers that are calling the handler, including stragglers. Any thread may call this."""
+    def _busy_callers(self) -> list[Caller]:
+        """Return the callers that are in the handler, including stragglers. Any thread may call this."""
         session = self._session
-        current = () if session is None else session.pool.workers
-        return [worker for worker in dict.fromkeys((*self._stragglers.workers, *current)) if worker.in_handler]
+        current = () if session is None else session.pool.callers
+        return [caller for caller in dict.fromkeys((*self._stragglers.callers, *current)) if caller.in_handler]
 
     def longest_calls(self) -> list[RunningCall]:
         """Return the few handler calls that have been running longest, oldest first. Any thread may call this."""
         calls: list[RunningCall] = []
-        for worker in heapq.nsmallest(LISTED, self._busy_workers(), key=attrgetter("since")):
-            since = worker.since
-            batch = worker.deliveries
+        for caller in heapq.nsmallest(LISTED, self._busy_callers(), key=attrgetter("since")):
+            since = caller.since
+            batch = caller.deliveries
             # In the runtime's thread, the worker may have gone on to another call meanwhile.
-            if batch and worker.in_handler and worker.since == since:
+            if batch and caller.in_handler and caller.since == since:
                 ids = tuple(received.delivery.id for received in batch[:LISTED])
                 calls.append(RunningCall(ids, len(batch), self._now() - since))
         return sorted(calls, key=attrgetter("age"), reverse=True)
@@ -483,7 +481,7 @@ class RunningSubscription:
         cause = self._cause
         session = self._session
         in_flight = 0 if session is None else session.count()
-        oldest_start = min((worker.since for worker in self._busy_workers()), default=None)
+        oldest_start = min((caller.since for caller in self._busy_callers()), default=None)
         oldest_handler = None if oldest_start is None else max(self._now() - oldest_start, 0.0)
         return Statistics(
             attached=is_attached(cause),

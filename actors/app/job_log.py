@@ -60,7 +60,7 @@ class _JobLog(Instrument):
         """Note that the current worker is calling the handler."""
         call = Call(subscription)
         # The handler's argument will not do. It is a decoded copy, and events have the original.
-        for received in CALL_REPORT.get().worker.deliveries:
+        for received in CALL_REPORT.get().caller.deliveries:
             if received.delivery in self._calls:
                 self._conclude([received.delivery], _SPLIT)
             self._calls[received.delivery] = call, received

@@ -16,13 +16,14 @@ from weakref import WeakSet
 import trio
 
 from actors.delivery.backlog import Backlog
-from actors.delivery.outcomes import COMMITTING, Handled, describe, missing_connections
-from actors.delivery.worker import ACK, Worker, WorkerContext
-from actors.subscription import BatchSubscription, OfJob
+from actors.delivery.endings import Decision, HandlerError, NotCommitted, Undecodable
+from actors.delivery.worker import Worker
+from actors.delivery.worker_context import WorkerContext
+from actors.reporting.calls import describe
 from links.abc import Received, Settlement, log, log_fields
 from links.errors import RolledBack
 from settlement.delivery import Delivery
-from settlement.outcomes import SKIPPED, UNDONE, Ack, Retry, is_ack, is_outcome, is_postponement, per_delivery
+from settlement.outcomes import UNDONE, is_ack
 
 
 class BatchCollector:
@@ -105,42 +106,42 @@ class BatchCollector:
 class BatchWorker(Worker):
     """Takes batches from the session's collector."""
 
-    _subscription: BatchSubscription[Any]
-
     def __init__(self, context: WorkerContext, collector: BatchCollector) -> None:
         super().__init__(context)
-        self.collector = collector
+        self._collector = collector
+        self._admission = context.services.admission
+        self._name = context.services.subscription.name
 
     async def run(self) -> None:
         """Handle batches until the backlog ends. Raises `HandlerFailed`, and the link's errors."""
-        self._set_up_context()
-        while batch := await self.collector.next_batch():
-            if self._drain.requested.is_set():
+        self.caller.set_up_context()
+        while batch := await self._collector.next_batch():
+            if self._draining():
                 await self._release(batch)
                 continue
             try:
                 await self._handle([received for received in batch if self._may_start(received)])
             finally:
-                self._end_call()
+                self.caller.end_call()
             del batch  # An idle worker must not keep its last bodies in memory.
 
     async def _handle(self, batch: list[Received[Any]]) -> None:
-        """Decode a batch, call the handler with its readable deliveries, and apply every outcome."""
+        """Decode a batch, call the handler with its readable deliveries, and pass on every plan."""
         readable: dict[Received[Any], Delivery[Any]] = {}
-        undecodable: list[Handled] = []
+        undecodable: list[Settlement | Decision] = []
         for received in batch:
-            delivery = self._outcomes.decode(received)
-            if isinstance(delivery, Handled):
-                undecodable.append(delivery)
-            else:
+            delivery = self._read(received)
+            if isinstance(delivery, Delivery):
                 readable[received] = delivery
+            else:
+                undecodable += self._outcomes.decide([received], Undecodable(delivery))
 
         # A claim is settled as a whole, so its undecodable deliveries wait for the outcomes of its readable ones.
         if undecodable and not (readable and undecodable[0].received.claim is not None):
-            await self._apply_outcomes(undecodable)
+            await self._router.pass_on(undecodable)
             undecodable = []
             # A drain, a pause or an open breaker may have begun during that settlement, or a limit may have filled.
-            if self._drain.requested.is_set() or self._backlog.stopped or self._admission.applies:
+            if self._draining() or self._backlog.stopped or self._admission.applies:
                 unstarted = [*readable]
                 self._in_flight.restart(unstarted)
                 self._backlog.put_first(unstarted)
@@ -150,135 +151,76 @@ class BatchWorker(Worker):
             return
 
         held = [*readable]
-        called = await self._call(self._subscription.handler, [*readable.values()], held)
-        if called is None:
-            # One lost lease cancels the batch, as when that message is deleted. The others have not failed.
-            if self._keeper is not None:
-                self._in_flight.spare(each for each in held if not each.lapsed)  # The link judges those that lapsed.
-            await self._release(held)
-            await self._apply_outcomes(undecodable)
+        ending: object = None
+        with self.caller.new_scope() as scope:
+            ending = await self.caller.call([*readable.values()], held)
+        if scope.cancelled_caught:
+            await self._release_cancelled()
+            await self._router.pass_on(undecodable)
             return
 
-        result, failure = called
-        if failure is not None and self._splits(held, failure):
-            self._split(held, "the handler failed", failure)
-            await self._apply_outcomes(undecodable)
-        elif undecodable or failure is not None or not (result is None or type(result) is Ack):
-            if failure is None:
-                outcomes = self._of_result(held, result)
-            else:
-                outcomes = self._outcomes.failed(held, failure, self._charges)
-            if undone := [each.received for each in outcomes if each.ending is UNDONE]:
-                self._split(undone, "another delivery of the batch was not acknowledged, so nothing was committed")
-            await self._apply_outcomes([*undecodable, *(each for each in outcomes if each.ending is not UNDONE)])
-        else:
-            await self._acknowledge(held, result or ACK)
-
-        if not is_ack(result) or result is SKIPPED:
-            for received, outcome in zip(held, per_delivery(result, len(held)), strict=False):
-                if outcome is SKIPPED and received.rolled_back is None:
-                    self._recorder.skipped(received.delivery)
+        await self._router.pass_on([*undecodable, *self._decide(held, ending)])
         if rolled_back := [each for each in held if each.rolled_back is not None]:
-            await self._apply_outcomes(self._after_rollbacks(rolled_back))
+            await self._router.pass_on(self._decide_again(rolled_back))
 
-    def _after_rollbacks(self, batch: list[Received[Any]]) -> list[Handled]:
-        """Return the outcomes that replace the acks that the link has rolled back.
+    async def _release_cancelled(self) -> None:
+        """Release a cancelled batch. One lost lease cancels it, but the other deliveries have not failed."""
+        batch = self.caller.take_cancelled()
+        if self._keeper is not None:
+            self._in_flight.spare(each for each in batch if not each.lapsed)  # The link judges those that lapsed.
+        await self._release(batch)
 
-        Deliveries that shared a transaction have the same verdict.
-        """
+    def _decide(self, batch: list[Received[Any]], ending: object) -> Sequence[Settlement | Decision]:
+        """Return what becomes of the deliveries of a call, apart from those that are to be handled again alone."""
+        if type(ending) is HandlerError and self._splits(batch, ending):
+            self._split(batch, "the handler failed", ending.error)
+            return ()
+        decided = self._outcomes.decide(batch, ending)
+        if is_ack(ending):
+            return decided
+        if undone := [each.received for each in decided if _is_undone(each)]:
+            self._split(undone, "another delivery of the batch was not acknowledged, so nothing was committed")
+        return [each for each in decided if not _is_undone(each)]
+
+    def _decide_again(self, batch: list[Received[Any]]) -> list[Settlement | Decision]:
+        """Replace the acks that the link has rolled back. Deliveries that shared a transaction have one verdict."""
         shared: dict[RolledBack, list[Received[Any]]] = {}
         for received in batch:
             shared.setdefault(cast("RolledBack", received.rolled_back), []).append(received)
-        outcomes: list[Handled] = []
+            received.rolled_back = None
+        decided: list[Settlement | Decision] = []
         for verdict, members in shared.items():
-            if len(members) == 1:
-                outcomes += self._outcomes.after_rollback(members[0])
-                continue
-            for received in members:
-                received.rolled_back = None
             # A single row may be what refuses the ack, so each delivery is then tried alone.
-            if verdict.failure is None or self._isolates(members):
-                self._split(members, f"{COMMITTING} failed", verdict.failure or verdict)
+            if len(members) > 1 and (verdict.failure is None or self.caller.isolates(members)):
+                self._split(members, "committing the handler's writes failed", verdict.failure or verdict)
             else:
-                outcomes += self._outcomes.apply_policy(self._policy.failed, members, verdict.failure, COMMITTING)
-        return outcomes
+                decided += self._outcomes.decide(members, NotCommitted(verdict))
+        return decided
 
-    async def _acknowledge(self, held: list[Received[Any]], ack: Ack) -> None:
-        """Acknowledge a whole batch. This is a fast path of `_apply_outcomes`, with fewer objects for each delivery."""
-        self._end_report_unless_committing(held)
-        plan_for = self._outcomes.plan
-        settlements = [Settlement(received, plan_for(ack, received.delivery)) for received in held]
-        if all(each.plan.plain for each in settlements):
-            await self._until_unblocked(self._submit(settlements))
-        else:
-            await self._apply_outcomes([Handled(each.received, ack, None, each.plan) for each in settlements])
-
-    def _isolates(self, batch: Sequence[Received[Any]]) -> bool:
-        return self._subscription.isolate_failures and len(batch) > 1
-
-    def _splits(self, batch: Sequence[Received[Any]], failure: Exception) -> bool:
+    def _splits(self, batch: Sequence[Received[Any]], failure: HandlerError) -> bool:
         """Return whether this failure of the handler has each delivery of the batch handled again alone."""
         # No message is at fault if connections are missing, but a batch may need more than a single delivery does.
-        if missing := missing_connections(failure):
+        if missing := failure.missing_connections:
             return len(batch) > 1 and any(each.for_one for each in missing)
-        return self._isolates(batch)
+        return self.caller.isolates(batch)
 
     def _split(self, batch: list[Received[Any]], why: str, failure: Exception | None = None) -> None:
         """Return the deliveries of a failed batch to the backlog, each to be handled alone."""
-        name = self._subscription.name
+        report = self.caller.report
         if failure is not None:
-            self._report.fail(failure)
-        self._report.handler_context().run(
+            report.fail(failure)
+        report.handler_context().run(
             log.warning,
             "%s: %s for %s; each is now handled alone, without using an attempt",
-            name,
+            self._name,
             why,
             describe(batch),
             exc_info=failure,
-            extra=log_fields(name),
+            extra=log_fields(self._name),
         )
         self._in_flight.restart(batch)
-        self.collector.split(batch)
+        self._collector.split(batch)
 
-    def _acked(self, batch: Sequence[Received[Any]], result: object) -> Sequence[Received[Any]]:
-        if not isinstance(result, Sequence):
-            return super()._acked(batch, result)
-        results = cast("Sequence[object]", result)
-        return [each for each, one in zip(batch, results, strict=False) if is_ack(one) and one is not SKIPPED]
 
-    def _of_result(self, held: list[Received[Any]], result: object) -> list[Handled]:
-        """Return an outcome per delivery, asking the policy about invalid results. Raises `HandlerFailed`."""
-        results = self._per_delivery(result, len(held))
-        outcomes: dict[Received[Any], Handled] = {}
-        invalid: dict[Received[Any], object] = {}
-        for received, each in zip(held, results, strict=True):
-            if each is None or is_outcome(each):
-                outcomes[received] = Handled(received, each or ACK, postponed=is_postponement(each))
-            else:
-                invalid[received] = each
-        if invalid:
-            example = next(iter(invalid.values()))
-            for handled in self._outcomes.invalid_result([*invalid], example):
-                outcomes[handled.received] = handled
-        return [outcomes[received] for received in held]
-
-    def _per_delivery(self, result: object, count: int) -> Sequence[object]:
-        """Turn a handler's result into exactly `count` results. Deliveries that it leaves out are retried."""
-        if len(results := per_delivery(result, count)) == count:
-            return results
-        if isinstance(self._subscription, OfJob) and not all(each is None or is_outcome(each) for each in results):
-            return [result] * count  # It is the result of the whole batch's work, and not a short list of outcomes.
-        name = self._subscription.name
-        error = TypeError(f"the handler returned {len(results)} outcome(s) for a batch of {count}")
-        self._report.fail(error)
-        self._recorder.deliveries_failed(max(count - len(results), 0), error)
-        self._report.handler_context().run(
-            log.error,
-            "%s: %s. Deliveries without an outcome are retried and extra outcomes are ignored; return one outcome per "
-            "delivery, or a single one for all",
-            name,
-            error,
-            extra=log_fields(name),
-        )
-        missing = count - len(results)
-        return [*results[:count], *[Retry()] * missing]
+def _is_undone(decided: Settlement | Decision) -> bool:
+    return isinstance(decided, Decision) and decided.outcome is UNDONE

@@ -51,6 +51,7 @@ import trio
 from actors.admission.isolation import QUIET, WIND_DOWN
 from actors.calling.threads import HandlerThreads
 from actors.delivery.backlog import Backlog, RateLimitedBacklog
+from actors.delivery.caller import Caller
 from actors.delivery.capacity import Capacity
 from actors.delivery.confirmer import Confirmer
 from actors.delivery.dead_letter_publisher import DeadLetterPublisher
@@ -60,7 +61,6 @@ from actors.delivery.intake import Intake, SessionParts
 from actors.delivery.lease_keeper import LeaseKeeper
 from actors.delivery.limited_backlog import LimitedBacklog
 from actors.delivery.messages import AwaitingConfirmation, LeasesLost
-from actors.delivery.outcomes import Outcomes
 from actors.delivery.postponer import Postponer
 from actors.delivery.pre_settlement import PreSettlement
 from actors.delivery.progress import watch_progress
@@ -68,7 +68,7 @@ from actors.delivery.serial import SerialKeys
 from actors.delivery.services import Services
 from actors.delivery.settler import SettlementRetrier, Settler
 from actors.delivery.suspect_intake import SuspectIntake
-from actors.delivery.worker import Worker, WorkerContext
+from actors.delivery.worker_context import WorkerContext
 from actors.delivery.worker_pool import WorkerPool
 from actors.reporting.recorder import LOGGED_AT_ONCE
 from actors.state import Decision, SessionEnd, SessionFacts
@@ -230,9 +230,8 @@ class LinkActor:
         finally:
             # If its reports were withdrawn sooner, health would be clean while a link that has failed is closing.
             recorder.link_closed(link)
-            # These refer to this session, and would keep it in a reference cycle.
-            self._pool.workers = []
-            self._pre_settlement = None
+            self._pool.forget_workers()
+            self._pre_settlement = None  # It would keep this session in a reference cycle.
         return self._intake.end or SessionEnd.ISOLATED
 
     def _link_degraded(self, link: Link[Any], operation: str, reason: str | None) -> None:
@@ -374,21 +373,17 @@ class LinkActor:
             returns=services.throttle.postpones,
         )
         context = WorkerContext(
-            subscription,
-            recorder,
+            services,
             in_flight,
             backlog,
             session.keeper,
-            settler,
-            self._drain,
-            pre_settlement,
+            read=reader.read,
+            threads=HandlerThreads(services.task_name("handler thread")),
+            pre_settlement=pre_settlement,
+            postponer=postponer,
+            settler=settler,
             release=self._intake.release,
             awaits_settlement=serial and not link.pipelines,
-            outcomes=Outcomes(subscription, recorder, reader.read, pre_settlement.tentative, refunds=source.refunds),
-            breaker=services.breaker,
-            admission=services.admission,
-            postponer=postponer,
-            threads=HandlerThreads(services.task_name("handler thread")),
         )
 
         async def run_workers() -> None:
@@ -494,8 +489,8 @@ class LinkActor:
     async def _end_grace_period(self) -> None:
         await self._drain.grace_over.wait()
         self._session.in_flight.interrupt()
-        for worker in self._pool.workers:
-            worker.stop()
+        for caller in self._pool.callers:
+            caller.stop()
 
     # --- lost deliveries
 
@@ -522,8 +517,8 @@ class LinkActor:
         in_threads = self._pool.deliveries_in_threads()
         for received in lost[:LOGGED_AT_ONCE]:
             text = _LOST_WHILE_SETTLING if received in finished else _LOST
-            if (worker := in_threads.get(received)) is not None:
-                is_offered = received in in_flight.open and worker.thread_calls.running
+            if (caller := in_threads.get(received)) is not None:
+                is_offered = received in in_flight.open and caller.thread_calls.running
                 text = _LOST_IN_THREAD + (_OUTCOME_OFFERED if is_offered else _OUTCOME_IGNORED)
             text += _AFTER_LOSS
             log.warning(text, name, received.delivery.id, extra=log_fields(name, received.delivery))
@@ -534,7 +529,7 @@ class LinkActor:
         """Stop the work on a delivery whose lease has run out by the local clock. Return the deliveries to report."""
         in_flight = self._session.in_flight
         holder = in_flight.holder_of(received)
-        if self.keeps_leases and isinstance(holder, Worker):
+        if self.keeps_leases and isinstance(holder, Caller):
             return holder.lapse(received)
         return [received] if in_flight.expire(received, lapses=self.keeps_leases) else []
 

@@ -13,8 +13,8 @@ import attrs
 import trio
 
 from actors.delivery.intake import Intake, SessionParts
-from actors.delivery.outcomes import describe, fields_of
 from actors.delivery.services import Services
+from actors.reporting.calls import describe, fields_of
 from links.abc import log
 
 OPERATION: Final = "progress"
@@ -82,7 +82,7 @@ def _load(services: Services, session: SessionParts, intake: Intake) -> Load | N
         running=pool.running,
         waiting=len(backlog) - backlog.waiting_for_keys,
         may_receive=intake.end is None and capacity.free_slots > 0,
-        since_work=now - max([capacity.last_freed, *(worker.since for worker in pool.workers)]),
+        since_work=now - max([capacity.last_freed, *(caller.since for caller in pool.callers)]),
         since_arrival=now - capacity.last_arrival,
         crowded=idle_workers > 0 and backlog.waiting_for_keys >= room / 2,
     )
@@ -91,15 +91,15 @@ def _load(services: Services, session: SessionParts, intake: Intake) -> Load | N
 def _log_long_calls(services: Services, session: SessionParts, began_after: float, began_by: float) -> None:
     """Log the running calls that began in this period. They do not degrade the subscription while others can start."""
     subscription = services.subscription
-    for worker in session.pool.workers:
-        if worker.in_handler and began_after < worker.since <= began_by:
+    for caller in session.pool.callers:
+        if caller.in_handler and began_after < caller.since <= began_by:
             log.warning(
                 "%s: the handler for %s is still running after %g s, and is left to run. Set within= to cancel "
                 "handlers that hang, or raise stuck_after= if they take this long",
                 subscription.name,
-                describe(worker.deliveries),
+                describe(caller.deliveries),
                 subscription.stuck_after,
-                extra=fields_of(subscription.name, worker.deliveries),
+                extra=fields_of(subscription.name, caller.deliveries),
             )
 
 

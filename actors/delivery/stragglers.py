@@ -12,14 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator, Iterable
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 import trio
 
+from actors.delivery.caller import Caller
 from actors.supervision.supervisor import TRANSIENT
-
-if TYPE_CHECKING:
-    from actors.delivery.worker import Worker
 
 
 class Stragglers:
@@ -29,8 +26,8 @@ class Stragglers:
     """Outlives the sessions. The subscription sets it when it starts."""
 
     def __init__(self) -> None:
-        self.workers: tuple[Worker, ...] = ()
-        """The stragglers' workers. Any thread may read this."""
+        self.callers: tuple[Caller, ...] = ()
+        """The callers of the stragglers. Any thread may read this."""
         self._waiting: set[trio.CancelScope] = set()
 
     @contextmanager
@@ -43,14 +40,14 @@ class Stragglers:
             finally:
                 self._waiting.remove(scope)
 
-    def add(self, workers: Iterable[Worker]) -> None:
-        """Count these workers as stragglers until `discard`."""
-        self.workers += tuple(workers)
+    def add(self, callers: Iterable[Caller]) -> None:
+        """Count these callers as stragglers until `discard`."""
+        self.callers += tuple(callers)
 
-    def discard(self, worker: Worker) -> None:
-        """Note that a worker has ended."""
-        if worker in self.workers:
-            self.workers = tuple(each for each in self.workers if each is not worker)
+    def discard(self, caller: Caller) -> None:
+        """Note that a caller's worker has ended."""
+        if caller in self.callers:
+            self.callers = tuple(each for each in self.callers if each is not caller)
             for scope in self._waiting:
                 scope.cancel()
 

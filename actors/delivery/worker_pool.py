@@ -21,9 +21,11 @@ from actors.admission.breaker import BreakerMember
 from actors.admission.throttle import Throttle
 from actors.delivery.backlog import Backlog
 from actors.delivery.batch_worker import BatchCollector, BatchWorker
+from actors.delivery.caller import Caller
 from actors.delivery.services import Services
 from actors.delivery.stragglers import Detachable
-from actors.delivery.worker import SingleWorker, Worker, WorkerContext
+from actors.delivery.worker import SingleWorker, Worker
+from actors.delivery.worker_context import WorkerContext
 from actors.subscription import BatchSubscription, OfJob
 from actors.supervision.drain import Drain
 from links.abc import Received, in_background
@@ -76,18 +78,26 @@ class WorkerPool:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._subscription = services.subscription
-        self.workers: list[Worker] = []
+        self.callers: list[Caller] = []
+        """The caller of each worker."""
+        self._collector: BatchCollector | None = None
         self._detachable = Detachable(services.stragglers.nursery)
 
     @property
     def running(self) -> int:
         """The number of handler calls in progress."""
-        return sum(worker.in_handler for worker in self.workers)
+        return sum(caller.in_handler for caller in self.callers)
+
+    @property
+    def filling(self) -> int:
+        """The number of deliveries in a batch that only waits for more of them, or 0 if there is no such batch."""
+        collector = self._collector
+        return 0 if collector is None else collector.filling
 
     @property
     def is_probing(self) -> bool:
         """Whether a probe is running, for which the other workers wait."""
-        return len(self.workers) > self._subscription.concurrency
+        return len(self.callers) > self._subscription.concurrency
 
     async def run(self, context: WorkerContext, batch_size: int) -> None:
         """Run the workers until the backlog is closed and empty. Cancellation: their deliveries stay unsettled."""
@@ -98,19 +108,21 @@ class WorkerPool:
 
         Return the number of those handlers.
         """
-        in_threads = sum(worker.in_thread for worker in self.workers)
+        in_threads = sum(caller.in_thread for caller in self.callers)
         if in_threads:
-            self._services.stragglers.add(worker for worker in self.workers if worker.in_handler)
+            self._services.stragglers.add(caller for caller in self.callers if caller.in_handler)
             self._detachable.detach()
         return in_threads
 
     async def _run(self, context: WorkerContext, batch_size: int) -> None:
         services = self._services
         concurrency = self._subscription.concurrency
-        self.workers = self._new_workers(context, concurrency, batch_size)
+        self._collector = self._new_collector(context.backlog, batch_size)
+        workers = [_new_worker(context, self._collector) for _ in range(concurrency)]
+        self.callers = [worker.caller for worker in workers]
         threads = in_background(context.threads.run) if isinstance(self._subscription, OfJob) else nullcontext()
         async with threads, trio.open_nursery() as nursery:
-            for earlier, worker in enumerate(self.workers):
+            for earlier, worker in enumerate(workers):
                 nursery.start_soon(
                     self._run_in_slot, worker, earlier, context.backlog, name=services.task_name("worker")
                 )
@@ -120,7 +132,7 @@ class WorkerPool:
                     context.backlog,
                     services.throttle,
                     services.drain,
-                    is_full=lambda: self.running + len(services.stragglers.workers) >= concurrency,
+                    is_full=lambda: self.running + len(services.stragglers.callers) >= concurrency,
                     handle=partial(self._handle_alone, context),
                     postpone=context.postponer.postpone,
                 )
@@ -128,7 +140,7 @@ class WorkerPool:
     async def _run_in_slot(self, worker: Worker, earlier: int, backlog: Backlog) -> None:
         """Run a worker as soon as the stragglers and the `earlier` workers leave it a slot."""
         stragglers = self._services.stragglers
-        while earlier + len(stragglers.workers) >= self._subscription.concurrency:
+        while earlier + len(stragglers.callers) >= self._subscription.concurrency:
             if backlog.closed:
                 return
             with stragglers.until_one_ends():
@@ -136,38 +148,45 @@ class WorkerPool:
         try:
             await worker.run()
         finally:
-            stragglers.discard(worker)
+            stragglers.discard(worker.caller)
 
-    def deliveries_in_threads(self) -> dict[Received[Any], Worker]:
+    def deliveries_in_threads(self) -> dict[Received[Any], Caller]:
         """Return the deliveries whose handlers are running in threads, which cancellation cannot interrupt."""
-        return {received: worker for worker in self.workers if worker.in_thread for received in worker.deliveries}
+        return {received: caller for caller in self.callers if caller.in_thread for received in caller.deliveries}
 
     async def until_threads_ended(self) -> None:
         """Wait for a job's running `def` handlers, during a drain. Cancellation: only the wait is cancelled."""
-        for worker in self.workers:
-            await worker.thread_calls.until_ended()
+        for caller in self.callers:
+            await caller.thread_calls.until_ended()
 
     def skip_batch_wait(self) -> None:
         """Start the batch that is being filled, if there is one, without waiting for more deliveries."""
-        for worker in self.workers:
-            if isinstance(worker, BatchWorker):
-                worker.collector.skip_wait()
+        if self._collector is not None:
+            self._collector.skip_wait()
 
-    def _new_workers(self, context: WorkerContext, count: int, batch_size: int) -> list[Worker]:
+    def forget_workers(self) -> None:
+        """Drop the references to the workers of a session that has ended, which would keep it in a reference cycle."""
+        self.callers = []
+        self._collector = None
+
+    def _new_collector(self, backlog: Backlog, batch_size: int) -> BatchCollector | None:
         if not isinstance(self._subscription, BatchSubscription):
-            return [SingleWorker(context) for _ in range(count)]
-        collector = BatchCollector(context.backlog, batch_size, self._subscription.wait)
-        return [BatchWorker(context, collector) for _ in range(count)]
+            return None
+        return BatchCollector(backlog, batch_size, self._subscription.wait)
 
     async def _handle_alone(self, context: WorkerContext, received: Received[Any]) -> None:
         """Handle one delivery in a worker of its own, which the throttle does not stop."""
         backlog = Backlog(spreads=False)
         backlog.put([received])
         backlog.close()
-        (worker,) = self._new_workers(attrs.evolve(context, backlog=backlog), 1, 1)
-        self.workers = [*self.workers, worker]
+        worker = _new_worker(attrs.evolve(context, backlog=backlog), self._new_collector(backlog, 1))
+        self.callers = [*self.callers, worker.caller]
         try:
             await worker.run()
         finally:
-            self._services.stragglers.discard(worker)
-            self.workers = self.workers[:-1]
+            self._services.stragglers.discard(worker.caller)
+            self.callers = self.callers[:-1]
+
+
+def _new_worker(context: WorkerContext, collector: BatchCollector | None) -> Worker:
+    return SingleWorker(context) if collector is None else BatchWorker(context, collector)

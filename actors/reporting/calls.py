@@ -18,9 +18,12 @@ from links.abc import Received, log, log_fields
 
 _Listener: TypeAlias = Callable[[Exception | None], None]
 
+_LOGGED_IDS: Final = 5
+"""The most delivery ids that a log line lists for a batch."""
 
-class Caller(Protocol):
-    """The worker that makes a handler call."""
+
+class HasDeliveries(Protocol):
+    """Whoever makes a handler call."""
 
     @property
     def deliveries(self) -> Sequence[Received[Any]]:
@@ -34,9 +37,9 @@ class CallReport:
     A worker reuses one report, because one for each call would be slow.
     """
 
-    def __init__(self, recorder: LedgerRecorder, worker: Caller) -> None:
+    def __init__(self, recorder: LedgerRecorder, caller: HasDeliveries) -> None:
         self._recorder = recorder
-        self.worker: Caller = proxy(worker)  # The worker owns the report, so a plain reference would make a cycle.
+        self.caller: HasDeliveries = proxy(caller)  # It owns the report, so a plain reference would make a cycle.
         self._failure: Exception | None = None
         self.listeners: list[_Listener] = []
         self.context: Context | None = None
@@ -108,3 +111,16 @@ def when_call_ends(listener: _Listener) -> None:
         return
     keep_context()
     report.listeners.append(listener)
+
+
+def describe(batch: Sequence[Received[Any]]) -> str:
+    """Name the delivery of a call, or the first few of a batch, for a log line."""
+    if len(batch) == 1:
+        return f"delivery {batch[0].delivery.id} (attempt {batch[0].delivery.attempt})"
+    more = f" and {len(batch) - _LOGGED_IDS} more" if len(batch) > _LOGGED_IDS else ""
+    return f"deliveries {', '.join(received.delivery.id for received in batch[:_LOGGED_IDS])}{more}"
+
+
+def fields_of(name: str, batch: Sequence[Received[Any]]) -> dict[str, object]:
+    """Return the `extra` of a log line about the deliveries of a call."""
+    return log_fields(name, batch[0].delivery if len(batch) == 1 else None)

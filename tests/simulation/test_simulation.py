@@ -121,7 +121,7 @@ def lose_the_set(store: MemoryStore, outgoing: OutgoingMessage) -> None:
 PLANTED_IN_SETS = {
     "no_set_closes_early": ("links.memory.sets.MemorySets.may_close", always),
     "a_set_that_has_ended_has_no_parked_job": ("links.memory.store.MemoryStore.unpark", lambda *_: None),
-    "every_set_closes": ("actors.delivery.worker.when_set_has_ended", lambda *_: do_no_work),
+    "every_set_closes": ("actors.delivery.caller.when_set_has_ended", lambda *_: do_no_work),
     "deliveries_name_their_sets": ("links.memory.store.MemoryStore.add_sent", lose_the_set),
     "a_cancelled_set_leaves_no_job": ("links.memory.sets.MemorySets._delete", lambda *_: None),
 }

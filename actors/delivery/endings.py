@@ -1,0 +1,76 @@
+"""The ways in which the work on a delivery can end, and the decision that follows.
+
+An *ending* is whatever the handler has returned, or one of the three failures here. `actors.delivery.outcomes` turns it
+into a `Settlement` if its plan only has to be sent, and into a `Decision` otherwise.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import attrs
+
+from links.abc import Received
+from links.errors import RolledBack, Unavailable
+from settlement.circuit import Charge
+from settlement.failures import FailureRecord
+from settlement.groups import leaves
+from settlement.plans import Plan
+from settlement.policy import Answer, Ending
+
+
+@attrs.frozen(eq=False)
+class Undecodable:
+    """The handler was not called, because decoding has raised `error`, or because that is `HandlerCrashed`."""
+
+    error: Exception
+
+
+@attrs.frozen(eq=False)
+class HandlerError:
+    """The handler has raised an exception.
+
+    Attributes:
+        error: The exception.
+        charges: The breaker's decision on whether each delivery uses an attempt, if the breaker matches the exception.
+    """
+
+    error: Exception
+    charges: Mapping[Received[Any], Charge]
+
+    @property
+    def missing_connections(self) -> list[Unavailable]:
+        """The handler's errors if it has failed only because the library could not give it connections, or none."""
+        errors = leaves(self.error)
+        found = [each for each in errors if isinstance(each, Unavailable)]
+        return found if len(found) == len(errors) else []
+
+
+@attrs.frozen(eq=False)
+class NotCommitted:
+    """The handler has acknowledged, but the link has rolled that back together with the handler's writes."""
+
+    verdict: RolledBack
+
+
+@attrs.frozen(eq=False)
+class Decision:
+    """What becomes of a delivery that needs more than a settlement, such as a wait, a publish or a line in the log.
+
+    Attributes:
+        received: The delivery.
+        outcome: The outcome that the handler or the policy has chosen.
+        plan: The plan for the outcome. None if the delivery is only put off for the outcome's delay, which uses no
+            attempt.
+        cause: The exception, if the policy has chosen the outcome.
+        failure: The record of the failure, if the plan makes a dead letter.
+        before_breaker: The policy's answer, if the breaker has replaced it.
+    """
+
+    received: Received[Any]
+    outcome: Ending
+    plan: Plan[Any] | None
+    cause: Exception | None = None
+    failure: FailureRecord | None = None
+    before_breaker: Answer | None = None
