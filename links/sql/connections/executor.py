@@ -136,6 +136,8 @@ class Executor:
         self._database_locked = False
         """Whether the latest batch found the whole database locked."""
         self._closing = False
+        self.started = trio.Event()
+        """Set by `run`, from when on `start_soon` and `call_later` work."""
         self._stopped = trio.Event()
         self._scope = trio.CancelScope(shield=True)
         self._bug: BaseException | None = None
@@ -176,10 +178,8 @@ class Executor:
         if failure is not None and not first_attempt.cancel_called:
             raise failure
 
-    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    async def run(self) -> None:
         """Serve until `close` or a failure, which `error` then gives. Raises any unexpected exception of a submission.
-
-        `start_soon` and `call_later` work once this has started.
 
         Cancellation: shielded until the deadline that the owner passes to `abort`. A hanging thread is abandoned.
         """
@@ -188,7 +188,7 @@ class Executor:
                 if self._mutex is None:
                     self._nursery.start_soon(self._keep_time)
                 self._unpause()
-                task_status.started()
+                self.started.set()
                 await self._stopped.wait()
                 self._nursery.cancel_scope.cancel()
 

@@ -71,16 +71,16 @@ class Connections:
             if self._earlier_connections == 0:
                 await self.notifier.open()
             async with trio.open_nursery() as nursery:
+                # `Nursery.start` would hang if it were cancelled, because an executor is shielded until it is stopped.
+                for executor in self._executors:
+                    nursery.start_soon(self._serve, executor)
                 if self._watch is not None:
                     nursery.start_soon(self._watch.run)
                     nursery.start_soon(self._expire_idle_connections)
                 nursery.start_soon(self.notifier.run)
                 try:
-                    # Links give the executors tasks as soon as the broker is up. Starting waits for nothing, but trio
-                    # does not hand over a task whose start is cancelled, and would wait for it to end.
-                    with trio.CancelScope(shield=True):
-                        for executor in self._executors:
-                            await nursery.start(self._serve, executor)
+                    for executor in self._executors:  # Links give them tasks as soon as the broker is up.
+                        await executor.started.wait()
                     with self._broker.up():
                         started()
                         while not (self.queues.error or self.publishing.error):
@@ -113,9 +113,9 @@ class Connections:
             _expire(self.dialect.pools)
 
     @trio.lowlevel.enable_ki_protection
-    async def _serve(self, executor: Executor, task_status: trio.TaskStatus[None]) -> None:
+    async def _serve(self, executor: Executor) -> None:
         try:
-            await executor.run(task_status)
+            await executor.run()
         finally:
             self._changed.unpark_all()
 

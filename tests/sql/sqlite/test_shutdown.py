@@ -261,11 +261,11 @@ async def test_a_cancellation_while_the_executors_start_does_not_hang(
     run = Executor.run
     scope = trio.CancelScope()
 
-    async def cancel_and_run(executor: Executor, task_status: trio.TaskStatus[None]) -> None:
+    async def cancel_and_run(executor: Executor) -> None:
         scope.cancel()
         with trio.CancelScope(shield=True):
             await trio.testing.wait_all_tasks_blocked()  # The cancellation takes some steps to reach the connections.
-        await run(executor, task_status)
+        await run(executor)
 
     async def connect() -> None:
         with scope:
