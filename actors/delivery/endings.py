@@ -22,7 +22,11 @@ from settlement.policy import Answer, Ending
 
 @attrs.frozen(eq=False)
 class Undecodable:
-    """The handler was not called, because decoding has raised `error`, or because that is `HandlerCrashed`."""
+    """The message could not be decoded, so the handler was not called.
+
+    Attributes:
+        error: The decoder's exception, or `HandlerCrashed` if decoding was not tried for fear of another crash.
+    """
 
     error: Exception
 
@@ -49,7 +53,11 @@ class HandlerError:
 
 @attrs.frozen(eq=False)
 class NotCommitted:
-    """The handler has acknowledged, but the link has rolled that back together with the handler's writes."""
+    """The handler has acknowledged, but the link has rolled that back together with the handler's writes.
+
+    Attributes:
+        verdict: The link's reason.
+    """
 
     verdict: RolledBack
 
