@@ -264,5 +264,5 @@ def describe_invalid(value: object, classes: Iterable[type]) -> str:
 
 
 def is_postponement(result: object) -> bool:
-    """Return whether a result comes from one of the library's wrappers, which has put a message off unhandled."""
-    return result is WAITED or result is PARKED
+    """Return whether a result comes from one of the library's wrappers, which has put a message off."""
+    return result is WAITED or result is PARKED or result is UNDONE

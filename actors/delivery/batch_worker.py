@@ -16,14 +16,15 @@ from weakref import WeakSet
 import trio
 
 from actors.delivery.backlog import Backlog
-from actors.delivery.endings import Decision, HandlerError, NotCommitted, Undecodable
+from actors.delivery.endings import Decision, HandlerError, NotCommitted, Results, Undecodable
 from actors.delivery.worker import Worker
 from actors.delivery.worker_context import WorkerContext
 from actors.reporting.calls import describe
+from actors.subscription import OfJob
 from links.abc import Received, Settlement, log, log_fields
 from links.errors import RolledBack
 from settlement.delivery import Delivery
-from settlement.outcomes import UNDONE, is_ack
+from settlement.outcomes import UNDONE, Retry, is_ack, is_outcome, per_delivery
 
 
 class BatchCollector:
@@ -110,6 +111,8 @@ class BatchWorker(Worker):
         super().__init__(context)
         self._collector = collector
         self._admission = context.services.admission
+        self._recorder = context.services.recorder
+        self._is_job = isinstance(context.services.subscription, OfJob)
         self._name = context.services.subscription.name
 
     async def run(self) -> None:
@@ -134,7 +137,7 @@ class BatchWorker(Worker):
             if isinstance(delivery, Delivery):
                 readable[received] = delivery
             else:
-                undecodable += self._outcomes.decide([received], Undecodable(delivery))
+                undecodable += self._make_plans([received], Undecodable(delivery))
 
         # A claim is settled as a whole, so its undecodable deliveries wait for the outcomes of its readable ones.
         if undecodable and not (readable and undecodable[0].received.claim is not None):
@@ -153,7 +156,7 @@ class BatchWorker(Worker):
         held = [*readable]
         ending: object = None
         with self.caller.new_scope() as scope:
-            ending = await self.caller.call([*readable.values()], held)
+            ending = await self.caller.call_handler([*readable.values()], held)
         if scope.cancelled_caught:
             await self._release_cancelled()
             await self._router.pass_on(undecodable)
@@ -175,9 +178,9 @@ class BatchWorker(Worker):
         if type(ending) is HandlerError and self._splits(batch, ending):
             self._split(batch, "the handler failed", ending.error)
             return ()
-        decided = self._outcomes.decide(batch, ending)
-        if is_ack(ending):
-            return decided
+        if is_ack(ending) or type(ending) is HandlerError:
+            return self._make_plans(batch, ending)
+        decided = self._make_plans(batch, Results(self._per_delivery(ending, len(batch))))
         if undone := [each.received for each in decided if _is_undone(each)]:
             self._split(undone, "another delivery of the batch was not acknowledged, so nothing was committed")
         return [each for each in decided if not _is_undone(each)]
@@ -194,8 +197,34 @@ class BatchWorker(Worker):
             if len(members) > 1 and (verdict.failure is None or self.caller.isolates(members)):
                 self._split(members, "committing the handler's writes failed", verdict.failure or verdict)
             else:
-                decided += self._outcomes.decide(members, NotCommitted(verdict))
+                decided += self._make_plans(members, NotCommitted(verdict))
         return decided
+
+    def _make_plans(self, batch: Sequence[Received[Any]], ending: object) -> list[Settlement | Decision]:
+        decided = self._outcomes.make_plans(batch, ending)
+        if not is_ack(ending):
+            self._failures.report(decided)
+        return decided
+
+    def _per_delivery(self, result: object, count: int) -> Sequence[object]:
+        """Turn a handler's result into exactly `count` results. Deliveries that it leaves out are retried."""
+        if len(results := per_delivery(result, count)) == count:
+            return results
+        if self._is_job and not all(each is None or is_outcome(each) for each in results):
+            return [result] * count  # It is the result of the whole batch's work, and not a short list of outcomes.
+        missing = max(count - len(results), 0)
+        error = TypeError(f"the handler returned {len(results)} outcome(s) for a batch of {count}")
+        self.caller.report.fail(error)
+        self._recorder.deliveries_failed(missing, error)
+        self.caller.report.handler_context().run(
+            log.error,
+            "%s: %s. Deliveries without an outcome are retried and extra outcomes are ignored; return one outcome per "
+            "delivery, or a single one for all",
+            self._name,
+            error,
+            extra=log_fields(self._name),
+        )
+        return [*results[:count], *[Retry()] * missing]
 
     def _splits(self, batch: Sequence[Received[Any]], failure: HandlerError) -> bool:
         """Return whether this failure of the handler has each delivery of the batch handled again alone."""

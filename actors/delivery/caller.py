@@ -20,7 +20,7 @@ import trio
 
 from actors.admission.breaker import BreakerMember
 from actors.admission.limits import Admission
-from actors.calling.event_loops import NeverBegan
+from actors.calling.event_loops import NeverBegan, name_remedy
 from actors.calling.raised import RAISED, Raised
 from actors.calling.task_context import AFTER_CALL, TaskContext
 from actors.calling.threads import THREAD_CALLS, UNINTERRUPTIBLE, HandlerThreads, ThreadCalls
@@ -124,7 +124,7 @@ class Caller:
         self._scope = trio.CancelScope()
         return self._scope
 
-    async def call(self, argument: object, batch: Sequence[Received[Any]]) -> object:
+    async def call_handler(self, argument: object, batch: Sequence[Received[Any]]) -> object:
         """Call the handler inside the scope from `new_scope`, and return its result or a `HandlerError`.
 
         Cancellation:
@@ -145,6 +145,7 @@ class Caller:
                     await self._clean_up_call()  # noqa: ASYNC102 -- not a cancellation point
         except Exception as error:  # noqa: BLE001 -- the policy handles any exception
             self._raised.append(error)
+            name_remedy(error)
             ending = HandlerError(error, self._charges)
         except BaseExceptionGroup as group:
             self._raise_rest(group)

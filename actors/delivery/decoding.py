@@ -8,6 +8,7 @@ from contextvars import copy_context
 from types import CoroutineType
 from typing import Any, Final, NoReturn
 
+from actors.calling.event_loops import name_remedy
 from actors.errors import HandlerCrashed, HandlerFailed
 from actors.subscription import AnySubscription, takes_headers
 from links.abc import Received
@@ -51,6 +52,7 @@ class Decoder:
             else:
                 message = copy_context().run(decode, delivery.message)
         except Exception as error:  # noqa: BLE001 -- the policy handles any exception
+            name_remedy(error)
             return error
         if type(message) is CoroutineType:
             self.refuse_coroutine(message, "decode", "message", delivery)

@@ -1,12 +1,13 @@
 """The ways in which the work on a delivery can end, and the decision that follows.
 
-An *ending* is whatever the handler has returned, or one of the three failures here. `actors.delivery.outcomes` turns it
-into a `Settlement` if its plan only has to be sent, and into a `Decision` otherwise.
+An *ending* is whatever the handler has returned, or one of the first four classes here. `actors.delivery.outcomes`
+turns it into a `Settlement` if its plan only has to be sent, and into a `Decision` otherwise.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from enum import Enum, auto
 from typing import Any
 
 import attrs
@@ -17,7 +18,7 @@ from settlement.circuit import Charge
 from settlement.failures import FailureRecord
 from settlement.groups import leaves
 from settlement.plans import Plan
-from settlement.policy import Answer, Ending
+from settlement.policy import Answer
 
 
 @attrs.frozen(eq=False)
@@ -63,22 +64,54 @@ class NotCommitted:
 
 
 @attrs.frozen(eq=False)
+class Results:
+    """A batch handler has returned a result for each delivery.
+
+    Attributes:
+        each: The results, in the order of the deliveries.
+    """
+
+    each: Sequence[object]
+
+
+class Stage(Enum):
+    """Where an error has come from.
+
+    Attributes:
+        DECODING: The message could not be decoded.
+        HANDLER: The handler has raised an exception, or has returned something that is not a valid outcome.
+        COMMITTING: The database has refused the handler's writes.
+        WAITING: The database was unavailable, for which no message is to blame.
+    """
+
+    DECODING = auto()
+    HANDLER = auto()
+    COMMITTING = auto()
+    WAITING = auto()
+
+
+@attrs.define(eq=False)
 class Decision:
     """What becomes of a delivery that needs more than a settlement, such as a wait, a publish or a line in the log.
 
     Attributes:
         received: The delivery.
-        outcome: The outcome that the handler or the policy has chosen.
-        plan: The plan for the outcome. None if the delivery is only put off for the outcome's delay, which uses no
-            attempt.
-        cause: The exception, if the policy has chosen the outcome.
-        failure: The record of the failure, if the plan makes a dead letter.
+        outcome: The outcome that the handler or the policy has chosen. `FailFast` stops the runtime instead.
+        cause: The exception that has led to the outcome, if any.
+        stage: Where that exception has come from, if it has to be reported.
+        postponed: Whether the delivery is only put off for the outcome's delay, which uses no attempt.
         before_breaker: The policy's answer, if the breaker has replaced it.
+        policy_error: The exception of a policy function that has failed. The outcome is then `FailFast`.
+        plan: The plan for the outcome. None if the delivery is postponed, or the runtime stops.
+        record: The record of the failure, if the plan makes a dead letter.
     """
 
     received: Received[Any]
-    outcome: Ending
-    plan: Plan[Any] | None
+    outcome: Answer
     cause: Exception | None = None
-    failure: FailureRecord | None = None
+    stage: Stage | None = None
+    postponed: bool = False
     before_breaker: Answer | None = None
+    policy_error: Exception | None = None
+    plan: Plan[Any] | None = None
+    record: FailureRecord | None = None

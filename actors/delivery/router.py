@@ -138,7 +138,7 @@ class Router:
         """Call `on_dead_letter` if this is a dead letter. Return False if it is cancelled, ending the delivery."""
         received = decision.received
         function = self._subscription.on_dead_letter
-        if function is None or decision.failure is None:
+        if function is None or decision.record is None:
             return True
         delivery = self._read(received)
         if not isinstance(delivery, Delivery):
@@ -148,7 +148,7 @@ class Router:
         with self._caller.working_on(received) as scope:
             try:
                 with trio.move_on_after(_ON_DEAD_LETTER_LIMIT) as limit:
-                    await self._caller.call_hook(partial(function, delivery, decision.failure))
+                    await self._caller.call_hook(partial(function, delivery, decision.record))
                 if limit.cancelled_caught:
                     raise trio.TooSlowError(f"it was cancelled after {_ON_DEAD_LETTER_LIMIT:g} s")
             except Exception as error:  # noqa: BLE001 -- its errors stop nothing

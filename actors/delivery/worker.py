@@ -22,6 +22,7 @@ from typing import Any
 
 from actors.delivery.caller import Caller
 from actors.delivery.endings import NotCommitted, Undecodable
+from actors.delivery.failures import Failures
 from actors.delivery.outcomes import Outcomes
 from actors.delivery.router import Router
 from actors.delivery.worker_context import WorkerContext
@@ -54,7 +55,8 @@ class Worker(ABC):
             in_flight=context.in_flight,
             threads=context.threads,
         )
-        self._outcomes = Outcomes(services.subscription, services.recorder)
+        self._outcomes = Outcomes(services.subscription)
+        self._failures = Failures(services.subscription, services.recorder, self.caller.report)
         self._router = Router(context, self.caller)
 
     @abstractmethod
@@ -103,12 +105,13 @@ class SingleWorker(Worker):
         caller = self.caller
         batch = (received,)
         delivery = self._read(received)
-        ending = await caller.call(delivery, batch) if isinstance(delivery, Delivery) else Undecodable(delivery)
+        ending = await caller.call_handler(delivery, batch) if isinstance(delivery, Delivery) else Undecodable(delivery)
 
         while True:
-            (decided,) = self._outcomes.decide(batch, ending)
+            (decided,) = self._outcomes.make_plans(batch, ending)
             if type(decided) is Settlement and not received.commits:
                 break
+            self._failures.report([decided])
             await self._router.pass_on([decided])
             if received.rolled_back is None:
                 caller.end_call()

@@ -29,7 +29,7 @@ from settlement.groups import leaves
 from settlement.ledger import CopiesLost, CopiesOwed, CopiesPublished, Ended, Entry, FinalStatus, Ledger, Took
 from settlement.outcomes import DeadLetter, Drop
 from settlement.plans import AttemptCounted, DelayBeyondLease, Notice, Plan, Unsayable
-from settlement.policy import Answer, Ending
+from settlement.policy import Answer
 
 WINDOW: Final = 1.0
 """The seconds within which a message must use up all its attempts to cause the warning."""
@@ -206,7 +206,7 @@ class LedgerRecorder:
         if self._dispatch:
             self._dispatch(DuplicateSkipped(name, delivery))
 
-    def decided(self, delivery: Delivery[Any], plan: Plan[Any], ending: Ending, cause: Exception | None) -> None:
+    def decided(self, delivery: Delivery[Any], plan: Plan[Any], ending: Answer, cause: Exception | None) -> None:
         """Log and report a plan that has a notice, or that drops or dead-letters the delivery."""
         reason = ending.reason if isinstance(ending, Drop | DeadLetter) else ""
         if cause is not None:
