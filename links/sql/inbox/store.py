@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from links.errors import LinkRefused
 from links.sql.model.schema import Column, TableSchema
-from links.sql.model.session import Failure, Parameters, Session, StatementFailed
+from links.sql.model.session import Failure, Parameters, Session, StatementFailed, as_text
 from links.sql.schemas.catalog import Catalog
 from links.sql.schemas.schema_cache import SchemaCache
 from links.sql.schemas.validate import inbox_validator
@@ -119,7 +119,7 @@ class InboxStore:
                 await session.rollback()
             *_, existing = await session.batch(*undo, find)
             # The texts are compared here too, so that a collation that was changed later never skips a message.
-            found = {tuple(map(_text, row)) for row in existing.rows}
+            found = {tuple(map(as_text, row)) for row in existing.rows}
             rest = [each for each in new if (self._consumer, each) not in found]
             if len(rest) == len(new):
                 raise failure
@@ -130,7 +130,3 @@ class InboxStore:
         """Delete committed records."""
         statements = await self.cache.get(session)
         await session.execute(statements.delete(len(ids)), statements.parameters(self._consumer, ids))
-
-
-def _text(value: object) -> object:
-    return value.decode(errors="replace") if isinstance(value, bytes) else value

@@ -20,6 +20,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 import attrs
 
 from links.abc import Received
+from links.sql.model.session import as_text
 from links.sql.tables.table import Table, fields_of
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, Delivery, new_delivery
@@ -123,9 +124,7 @@ def name_of(value: object) -> str:
 
 def unique_key_text(stored: object) -> str | None:
     """Convert a unique key to the text that was published, which a binary column returns as bytes."""
-    if isinstance(stored, bytes):
-        return stored.decode(errors="backslashreplace")
-    return None if stored is None else str(stored)
+    return None if stored is None else str(as_text(stored, "backslashreplace"))
 
 
 def priority_number(stored: object) -> float | None:

@@ -588,3 +588,8 @@ def is_transient(error: SessionError) -> bool:
 def is_contention(error: BaseException) -> bool:
     """Return whether a statement has only met another transaction's locks."""
     return isinstance(error, StatementFailed) and Failure.CONFLICT in error.failure
+
+
+def as_text(value: Any, errors: str = "replace") -> Any:
+    """Decode a text value that a driver has returned as bytes, as for a binary column. Return any other unchanged."""
+    return value.decode(errors=errors) if isinstance(value, bytes | bytearray) else value

@@ -18,7 +18,7 @@ from pymysql.cursors import Cursor
 
 from links.errors import PublishNotAccepted
 from links.sql.model.schema import Column, TableSchema
-from links.sql.model.session import Failure, Parameters, ProxyConnection, Query, Result, result_of
+from links.sql.model.session import Failure, Parameters, ProxyConnection, Query, Result, as_text, result_of
 from links.sql.model.statements import all_of, key_columns, no_unique_index
 from links.sql.mysql.catalog import MysqlCatalog
 from links.sql.mysql.ddl import DDL
@@ -314,7 +314,7 @@ class MysqlInserter(Inserter):
         if asked := [_due(first.table, name, when, bind) for name, when in first.times.items()]:
             (found,) = (await self.execute(connection, f"SELECT {', '.join(asked)}", bind.values)).rows
             bind = Binding("pyformat", DDL.quote)
-            times = [bind.value(each.decode() if isinstance(each, bytes) else each) for each in found]
+            times = [bind.value(as_text(each)) for each in found]
         values = (", ".join([*(bind.value(row.columns[name]) for name in first.columns), *times]) for row in rows)
         table = bind.name(*split_name(first.table.name))
         columns = map(bind.name, (*first.columns, *first.times))

@@ -19,7 +19,7 @@ from links.errors import LinkRefused
 from links.limit_store import Renewal
 from links.sql.model.ddl import LIMIT_KEEP_UNTIL, LIMIT_NAME, LIMIT_STATE, LIMIT_VERSION
 from links.sql.model.schema import Column, TableSchema
-from links.sql.model.session import Session
+from links.sql.model.session import Session, as_text
 from links.sql.own_tables.base import OwnTable, insert_unless_present
 from settlement.limits import Limit
 from settlement.shares import EXPIRY, LimitUse, Request, State, decode, encode, renew, use_of
@@ -91,13 +91,13 @@ class LimitRows(OwnTable):
         query = f"SELECT {schema[LIMIT_NAME].as_name} FROM {schema.sql} AS j WHERE {is_unused} LIMIT {_TIDIED_AT_ONCE}"
         for (name,) in (await session.execute(query)).rows:
             delete = f"DELETE FROM {schema.sql} WHERE {_is_named(schema)} AND {is_unused}"
-            await session.execute(delete, {"name": schema.exact_text(_text(name))})
+            await session.execute(delete, {"name": schema.exact_text(as_text(name))})
 
     async def _read_all(self, session: Session, schema: TableSchema[Column]) -> dict[str, LimitUse]:
         columns = f"{schema[LIMIT_NAME].as_name}, {schema[LIMIT_VERSION].ref}, {schema[LIMIT_STATE].ref}"
         rows = (await session.execute(f"SELECT {columns}, {self.catalog.ddl.unix_time} FROM {schema.sql} AS j")).rows
         return {
-            _text(name): use_of(self._decoded(_text(name), version, state), float(now))
+            as_text(name): use_of(self._decoded(as_text(name), version, state), float(now))
             for name, version, state, now in rows
         }
 
@@ -167,7 +167,3 @@ class LimitRows(OwnTable):
 def _is_named(schema: TableSchema[Column]) -> str:
     column = schema[LIMIT_NAME]
     return f"{column.sql} = {column.exact('name')}"
-
-
-def _text(name: object) -> str:
-    return name.decode(errors="replace") if isinstance(name, bytes) else str(name)

@@ -7,7 +7,7 @@ from functools import partial
 
 from links.sql.model.ddl import PAUSED_AT, PAUSED_JOB
 from links.sql.model.schema import Column, TableSchema
-from links.sql.model.session import Session
+from links.sql.model.session import Session, as_text
 from links.sql.own_tables.base import OwnTable, insert_unless_present
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
@@ -48,7 +48,7 @@ async def _select(session: Session, schema: TableSchema[Column]) -> dict[str, da
     query = f"SELECT {schema[PAUSED_JOB].as_name}, {since.time.exact(since.ref)} FROM {schema.sql} AS j"
     paused: dict[str, datetime | None] = {}
     for job, stored_time in (await session.execute(query)).rows:
-        name = job.decode(errors="replace") if isinstance(job, bytes) else str(job)
+        name = str(as_text(job))
         paused[name] = since.time.moment(stored_time)
     return paused
 

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, NamedTuple, NoReturn, cast
 
 from links.errors import OperationFailed, TransactionUsageError
 from links.sql.model.schema import Column, TableSchema
-from links.sql.model.session import NO_PARAMETERS, Parameters, Result, Session
+from links.sql.model.session import NO_PARAMETERS, Parameters, Result, Session, as_text
 from links.sql.model.statements import all_of
 from links.sql.schemas.catalog import Catalog
 from links.sql.schemas.validate import Validator
@@ -140,7 +140,7 @@ def _decoded(value: Any) -> Any:
     untyped: Any = value
     if isinstance(value, list):
         return [*map(_decoded, untyped)]
-    return value.decode(errors="surrogateescape") if isinstance(value, bytes | bytearray) else value
+    return as_text(value, "surrogateescape")
 
 
 class PendingRecord(Coroutine[Any, Any, bool]):

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from links.sql.model.schema import Column, TableSchema
-from links.sql.model.session import Session
+from links.sql.model.session import Session, as_text
 from links.sql.model.statements import all_of
 from links.sql.writing.publish import TableWriter
 
@@ -37,6 +37,6 @@ async def list_ticks(writer: TableWriter, group: str | None, names: Sequence[str
         )
         query = f"SELECT {key.as_name} FROM {schema.sql} AS j WHERE {condition}"  # noqa: S608 -- quoted and bound
         rows = (await session.execute(query, values)).rows
-        return [found.decode(errors="replace") if isinstance(found, bytes) else str(found) for (found,) in rows]
+        return [str(as_text(found)) for (found,) in rows]
 
     return await writer.cache.run(session, attempt)
