@@ -30,8 +30,8 @@ from actors.delivery.messages import PendingSettlement, StepFinished, receive_al
 from actors.delivery.publishing import PUBLISH_FAILED, Publishers
 from actors.reporting.recorder import LedgerRecorder
 from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
-from actors.supervision.supervisor import backoff
 from links.abc import log, log_fields
+from links.base.backoff import backoff
 from links.errors import PublishNotAccepted
 from settlement.delivery import name_of
 from settlement.plans import Publish

@@ -26,8 +26,8 @@ from actors.delivery.messages import PendingSettlement, Republish, StepFinished,
 from actors.delivery.publishing import PUBLISH_FAILED, Publishers
 from actors.reporting.recorder import LedgerRecorder
 from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
-from actors.supervision.supervisor import MAX_BACKOFF, backoff
 from links.abc import log, log_fields
+from links.base.backoff import MAX_BACKOFF, backoff
 from settlement.delivery import name_of
 from settlement.plans import Publish, Step, Wait
 

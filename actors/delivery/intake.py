@@ -22,8 +22,9 @@ from actors.delivery.services import Services
 from actors.delivery.worker_pool import WorkerPool
 from actors.errors import LinkGaveUp
 from actors.state import Activity, SessionEnd
-from actors.supervision.supervisor import EAGER_BACKOFF, TRANSIENT, backoff
+from actors.supervision.supervisor import EAGER_BACKOFF, TRANSIENT
 from links.abc import ConnectionState, Link, Received, Source, log, log_fields
+from links.base.backoff import backoff
 from links.errors import LinkBroken, LinkError, OperationFailed
 from links.runtime import LINK, connection_of
 

@@ -17,8 +17,8 @@ import trio
 from actors.delivery.publishing import PUBLISH_FAILED, SLOW, Publishers
 from actors.reporting.recorder import LedgerRecorder
 from actors.subscription import AnySubscription, Subscription
-from actors.supervision.supervisor import backoff
 from links.abc import Source
+from links.base.backoff import backoff
 from links.runtime import connection_of
 from settlement.delivery import Delivery, name_of
 from settlement.outcomes import Ack, RetryAfter

@@ -22,18 +22,15 @@ import trio
 from actors.errors import LinkGaveUp
 from actors.events import Attached, Disconnected, EventDispatcher
 from links.abc import log, log_fields
+from links.base.backoff import MAX_BACKOFF, backoff
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused
 from settlement.groups import leaves, raise_bare
 from settlement.outcomes import Duration, seconds
 
-MAX_BACKOFF = 30.0
-"""The longest wait between retries, in seconds."""
 EAGER_BACKOFF = 1.0
 """The longest wait between retries for a source with leases, which may be running out meanwhile."""
 SHORTEST_ATTEMPT = 30.0
 """The seconds that an attempt to connect gets, however short the outage timeout is."""
-_MAX_DOUBLINGS = 30
-"""The limit on the exponent of a backoff, which keeps a long run of failures from overflowing a float."""
 _PAST_THE_LIMIT = 0.001
 """The seconds by which an attempt to connect outlasts the outage timeout, so that its failure exceeds that limit."""
 _DEFAULT_MAX_RESTARTS = 5
@@ -72,16 +69,6 @@ class GiveUp:
 
 
 Decision: TypeAlias = Restart | GiveUp
-
-
-def backoff(failures: int, jitter: float, *, first: float = 0.1, maximum: float = MAX_BACKOFF) -> float:
-    """Return the seconds to wait after consecutive `failures` (1 or more), doubling from `first` to `maximum`.
-
-    `jitter`, in [0, 1), picks a point in the upper half of that time, so that clients do not all retry at once.
-    """
-    doublings = min(failures - 1, _MAX_DOUBLINGS)
-    longest = min(maximum, first * 2.0**doublings)
-    return longest * (0.5 + jitter / 2)
 
 
 @attrs.frozen

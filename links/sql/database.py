@@ -11,6 +11,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 import trio
 
 from links.abc import Broker, ConnectionState, log
+from links.base.backoff import backoff
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, OperationFailed
 from links.runtime import CHECKING, PROBLEMS, Problems, connection_of
 from links.set_store import SetStore
@@ -28,7 +29,7 @@ from links.sql.django.while_testing import are_running, check_access
 from links.sql.model.lock_waits import LockWaits
 from links.sql.model.operation import Lane, Operation
 from links.sql.model.session import Disconnected, Result, Session, SessionError, is_contention, is_transient
-from links.sql.model.timing import TIMING, backoff, jitter
+from links.sql.model.timing import TIMING, jitter
 from links.sql.schemas.prepared import retrying
 from links.sql.tables.table import Table
 from links.sql.urls import dialect_for
@@ -267,7 +268,7 @@ class Database:
         """
         problems = PROBLEMS.get()
         reporter = object()
-        pause = 0.0
+        failures = 0
         started = trio.current_time()
         reported = False
         try:
@@ -291,8 +292,8 @@ class Database:
                     reported = True
                     with suppress(OperationFailed):  # like `probe`, but the next attempt waits for the reconnection
                         await self.call(_ping, doing)
-                pause = backoff(pause, _FIRST_PAUSE, TIMING.reconnect_interval)
-                await trio.sleep(jitter(pause))
+                failures += 1
+                await trio.sleep(jitter(backoff(failures, first=_FIRST_PAUSE, maximum=TIMING.reconnect_interval)))
 
             if problems is not None:
                 problems.available(doing)

@@ -16,7 +16,7 @@ from links.pubsub import EmbeddedPubSub, PubSubBroker
 from links.pubsub.connections.ack_results import Failure
 from links.pubsub.connections.asyncio_bridge import AsyncioBridge
 from links.pubsub.connections.connection import PubSubConnection
-from links.pubsub.consuming.reader import Reader, backoff
+from links.pubsub.consuming.reader import Reader
 from settlement import Ack, Delivery, Outcome, RetryAfter
 from tests.faults.schedule import sized
 from tests.support.faulty_network import faulty_network
@@ -191,7 +191,7 @@ async def test_short_lived_streams_are_reopened_with_backoff(
     """The subscription is reported as degraded until a stream works again."""
     failures = list[int]()
     monkeypatch.setattr("links.pubsub.connections.liveness._HEALTHY_AFTER", math.inf)
-    monkeypatch.setattr("links.pubsub.consuming.reader.backoff", lambda count: failures.append(count) or 0.01)
+    monkeypatch.setattr("links.pubsub.consuming.reader.backoff", lambda count, *_, **__: failures.append(count) or 0.01)
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler()
     async with broker.connect():
         await create_subscription(broker, name)
@@ -200,7 +200,6 @@ async def test_short_lived_streams_are_reopened_with_backoff(
             embedded.end_streams()
             await until(lambda: len(failures) >= 4)
             assert failures[:4] == [1, 2, 3, 4]
-            assert 0.1 <= backoff(1) <= backoff(2) <= backoff(3) <= backoff(4)
             await until(lambda: runtime.statistics()["short"].degraded)
             embedded.faults.stream_lifetime = None
             await broker.publisher(name).publish(b"x")

@@ -9,6 +9,7 @@ When the connection closes, waiting publishers get `LinkBroken` if their request
 
 from __future__ import annotations
 
+import random
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -17,13 +18,15 @@ from typing import Any, Final
 import attrs
 import trio
 
+from links.base.backoff import backoff
 from links.errors import ConnectionBroken, LinkBroken, LinkError, NotConnected, PublishNotAccepted
 from links.pubsub.connections.ack_results import NOT_SENT, TRANSIENT_CODES, Failure
 from links.pubsub.connections.codec import MAX_BYTES
 from links.pubsub.connections.connection import CallFailed, PubSubConnection
 from links.pubsub.connections.wire import PUBLISH
-from links.pubsub.consuming.reader import backoff
 
+_MAX_BACKOFF: Final = 5.0
+"""The longest wait before a publish is sent again, in seconds."""
 _MAX_BATCH_MESSAGES: Final = 1_000
 """Pub/Sub's limit on messages per request."""
 _MAX_BATCH_BYTES: Final = MAX_BYTES - 2_000
@@ -215,8 +218,8 @@ class Sender:
                     raise CallFailed(Failure(ambiguous.code, f"{ambiguous.reason}; last retry: {error}")) from error
                 if isinstance(error, CallFailed) and error.failure.ambiguous:
                     ambiguous = error.failure
-            await trio.sleep(backoff(failures))
             failures += 1
+            await trio.sleep(backoff(failures, random.random(), maximum=_MAX_BACKOFF))  # noqa: S311
 
     def _error(self, queue: _SendQueue, failure: Failure) -> LinkError:
         if failure.ambiguous:

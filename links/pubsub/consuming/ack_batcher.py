@@ -15,18 +15,19 @@ consumer holds by now. So once a lease has expired:
 from __future__ import annotations
 
 import math
+import random
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 import trio
 
 from links.abc import Received, Verdict
+from links.base.backoff import backoff
 from links.errors import LeaseLost, OperationFailed
 from links.pubsub.connections.ack_results import TRANSIENT_CODES, AckResult, Failure, chunks, results_for, verdict
 from links.pubsub.connections.connection import CallFailed, PubSubConnection
 from links.pubsub.connections.wire import ACKNOWLEDGE, MODIFY_ACK_DEADLINE, Method
 from links.pubsub.consuming.outstanding import MessageState, Outstanding
-from links.pubsub.consuming.reader import backoff
 
 _CALL_TIMEOUT: Final = 10.0
 """Seconds to wait for the response to one call."""
@@ -146,7 +147,7 @@ class AckBatcher:
                 if failure.ambiguous_for(received.token.ack_id):
                     received.token.ambiguous = True
             failures += 1
-            wait = backoff(failures, _LONGEST_BACKOFF)
+            wait = _pause_after(failures)
             can_repeat_call = not failure.ids and results_for(ids[:1], failure) == [AckResult.TRY_AGAIN]
             if not can_repeat_call or trio.current_time() + wait > deadline:
                 break
@@ -251,7 +252,7 @@ class AckBatcher:
 
             self._finish_extending(chunk)  # allow nacks during the backoff; the retry skips nacked messages
             failures += 1
-            await trio.sleep(backoff(failures, _LONGEST_BACKOFF))
+            await trio.sleep(_pause_after(failures))
             retry = [
                 index
                 for index, result in enumerate(results)
@@ -266,3 +267,7 @@ class AckBatcher:
 
 def _expiry(received: Received[bytes]) -> float:
     return received.expires or 0.0
+
+
+def _pause_after(failures: int) -> float:
+    return backoff(failures, random.random(), first=0.2, maximum=_LONGEST_BACKOFF)  # noqa: S311

@@ -22,6 +22,7 @@ from typing import Any, Final
 import grpc
 import trio
 
+from links.base.backoff import backoff
 from links.errors import ConnectionBroken, LinkError, LinkRefused, OperationFailed
 from links.pubsub.connections.ack_results import NOT_SENT, Failure
 from links.pubsub.connections.connection import (
@@ -63,19 +64,8 @@ _REFUSAL_CODES: Final = frozenset(
 """Status codes that reopening the stream will not fix until someone intervenes."""
 _MUTE: Final = Failure("DEADLINE_EXCEEDED", f"the stream did not answer a heartbeat within {MUTE_AFTER:g} s")
 
-_FIRST_BACKOFF: Final = 0.1
-"""The retry delay of a call or stream, in seconds, before any doubling or jitter."""
 _MAX_BACKOFF: Final = 5.0
-"""The longest retry delay of a call or stream, in seconds."""
-_MAX_DOUBLINGS: Final = 10
-"""The limit on the exponent of the retry delay, which would otherwise overflow a float in a long outage."""
-
-
-def backoff(failures: int, longest: float = _MAX_BACKOFF) -> float:
-    """Return a retry delay that doubles from 0.1 s up to `longest`, with jitter to spread out retries."""
-    doublings = min(failures, _MAX_DOUBLINGS)
-    delay = min(_FIRST_BACKOFF * 2**doublings, longest)
-    return float(delay * random.uniform(0.5, 1.0))  # noqa: S311 -- jitter only
+"""The longest retry delay of a stream, in seconds."""
 
 
 class Reader:
@@ -238,7 +228,7 @@ class Reader:
                 failures += 1
                 self._note_failure(failure, refusal, now - failing_since)
 
-            await trio.sleep(backoff(failures))
+            await trio.sleep(backoff(failures, random.random(), first=0.2, maximum=_MAX_BACKOFF))  # noqa: S311
             with trio.move_on_after(_SETTINGS_WAIT):
                 await self._before_reopen()
         return None

@@ -40,6 +40,7 @@ from typing import Any, Final, cast
 import trio
 
 from links.abc import in_background, log
+from links.base.backoff import backoff
 from links.errors import ConnectionBroken, LinkRefused, OperationFailed
 from links.sql.connections.batches import BatchRun, Group, ServerRun, SingleWriterRun
 from links.sql.connections.pool import Pool
@@ -56,7 +57,7 @@ from links.sql.model.session import (
     caused_by,
     is_read_only,
 )
-from links.sql.model.timing import TIMING, backoff
+from links.sql.model.timing import TIMING
 
 _MAX_RESUMES: Final = 30
 """How often a submission may resume. If it loses yet another connection it may be the cause, so the executor stops."""
@@ -446,7 +447,7 @@ class Executor:
     async def _add_connection(self) -> None:
         """Connect for a batch. Failing is fatal only if there is no other connection to wait for."""
         had_no_connection = not self._pool
-        pause = 0.0
+        failures = 0
         failure: Exception | None = None
         with trio.move_on_after(TIMING.reconnect) as timeout:
             await trio.sleep_until(self._connect_after)
@@ -458,8 +459,9 @@ class Executor:
                     break
                 except (ConnectionBroken, LinkRefused) as error:
                     failure = error
+                failures += 1
                 if had_no_connection:
-                    pause = backoff(pause, _FIRST_CONNECT_PAUSE, _LONGEST_CONNECT_PAUSE)
+                    pause = backoff(failures, first=_FIRST_CONNECT_PAUSE, maximum=_LONGEST_CONNECT_PAUSE)
                 else:
                     pause = TIMING.reconnect_interval
                 await trio.sleep(pause)

@@ -10,12 +10,13 @@ from typing import Any, Final, NamedTuple
 import trio
 
 from links.abc import Link, log, log_fields
+from links.base.backoff import backoff
 from links.sql.consuming.claims import ClaimRequest, ClaimResult, gives_up
 from links.sql.consuming.polling import PollSchedule
 from links.sql.consuming.store import QueueStore
 from links.sql.model.codec import UnreadableHeaders, name_of
 from links.sql.model.session import is_lock_wait
-from links.sql.model.timing import TIMING, backoff
+from links.sql.model.timing import TIMING
 
 _MAX_TRACKED: Final = 10_000
 """The most unclaimable rows that are remembered. Rows that fail in other steps are limited by the deliveries."""
@@ -63,6 +64,7 @@ class Aside(NamedTuple):
 
     Attributes:
         cause: The error.
+        failures: How often the step has failed in a row.
         pause: The seconds before the row is tried again.
         until: When that pause ends, on trio's clock.
         lost: If the step has waited for a lock, the table's `LockWaits.seconds_lost` at the time.
@@ -70,6 +72,7 @@ class Aside(NamedTuple):
     """
 
     cause: BaseException
+    failures: int
     pause: float
     until: float
     lost: float | None
@@ -122,11 +125,12 @@ class SetAside:
                 if len(rows) >= _MAX_TRACKED:
                     continue
                 self._log(row_id, cause)
-            pause = backoff(previous, first, longest or TIMING.skip_longest)
+            failures = rows[row_id].failures + 1 if row_id in rows else 1
+            pause = backoff(failures, first=first, maximum=longest or TIMING.skip_longest)
             if isinstance(cause, UnreadableHeaders):
                 pause = max(pause, len(rows) / _REREADS_PER_SECOND)
             lost = self._store.waits.seconds_lost if is_lock_wait(cause) else None
-            rows[row_id] = Aside(cause, pause, now + pause, lost, reported=previous >= quiet)
+            rows[row_id] = Aside(cause, failures, pause, now + pause, lost, reported=previous >= quiet)
 
         self._report(step)
         self._wake_for(causes)

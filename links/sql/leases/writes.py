@@ -31,6 +31,7 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from links.abc import Received
+from links.base.backoff import backoff
 from links.errors import LeaseLost, LinkError, LinkRefused, SettlementUnknown
 from links.sql.consuming.custom import run_for_row, settle_custom
 from links.sql.consuming.moves import DeadLettering, InPlace, destination_of
@@ -52,7 +53,7 @@ from links.sql.model.session import (
     Session,
     StatementFailed,
 )
-from links.sql.model.timing import TIMING, backoff
+from links.sql.model.timing import TIMING
 from links.sql.schemas.prepared import EveryRowFails, retrying
 from settlement.sql import Custom, Delay, PutBack, SettlementAction, cause_of, without_cause
 
@@ -194,7 +195,7 @@ async def settle_in_transaction(
     """
     await _follow_schema(session, store)
     size = 1 if isinstance(action, Custom) else MAX_WRITTEN
-    pause = 0.0
+    misses = 0
     deadline = math.inf
     while True:
         missed: list[Token] = []
@@ -212,8 +213,8 @@ async def settle_in_transaction(
         if missed_at >= deadline:
             raise RowLocked
         tokens = missed
-        pause = backoff(pause, TIMING.locked_row[0], TIMING.recheck)
-        await session.sleep(pause)
+        misses += 1
+        await session.sleep(backoff(misses, first=TIMING.locked_row[0], maximum=TIMING.recheck))
 
 
 class _RowOperation(Operation):

@@ -30,6 +30,7 @@ from typing import Any, Final, Protocol, cast
 import trio
 
 from links.abc import Received, Verdict
+from links.base.backoff import backoff
 from links.errors import (
     ConnectionBroken,
     LeaseLost,
@@ -59,7 +60,7 @@ from links.sql.consuming.verdicts import RESULT_UNKNOWN, lock_lost
 from links.sql.locks.holder import LockHolder
 from links.sql.locks.progress import Progress
 from links.sql.model.codec import ClaimedRow
-from links.sql.model.timing import TIMING, backoff
+from links.sql.model.timing import TIMING
 from links.sql.tables.table import Table
 from settlement.delivery import Delivery
 from settlement.sql import SettlementAction
@@ -357,7 +358,7 @@ class Slot:
     async def _claim(self) -> None:
         """Claim whenever the link allows it, until the slot has rows."""
         link = self._link
-        pause = 0.0
+        failures = 0
         while not self._rows:
             self.holder.rest()
             request = await link.until_claim_due(self)
@@ -379,10 +380,10 @@ class Slot:
 
             link.report(problem, started)
             if problem is None:
-                pause = 0.0
+                failures = 0
             else:
-                pause = backoff(pause, _FIRST_PAUSE, _LONGEST_PAUSE)
-                await trio.sleep(pause)
+                failures += 1
+                await trio.sleep(backoff(failures, first=_FIRST_PAUSE, maximum=_LONGEST_PAUSE))
 
     def _start_holding(self, request: ClaimRequest, found: ClaimResult) -> None:
         self._drop_transaction()

@@ -176,11 +176,6 @@ class Timing:
 TIMING: Final = Timing()
 
 
-def backoff(previous: float, first: float, longest: float) -> float:
-    """Return the pause that follows `previous`, which is 0 before the first failure."""
-    return min(2 * previous, longest) if previous else first
-
-
 def pace(took: float, shortest: float, longest: float, factor: float = 10.0) -> float:
     """Return the pause after background work that `took` so long, so that it gets a small share of the time."""
     return min(max(shortest, factor * took), longest)

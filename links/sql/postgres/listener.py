@@ -19,6 +19,7 @@ import psycopg
 import trio
 
 from links.abc import log
+from links.base.backoff import backoff
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from links.runtime import CHECKING
 from links.sql.connections.executor import Executor
@@ -27,7 +28,7 @@ from links.sql.connections.runner import connect
 from links.sql.connections.submissions import Call, Submission
 from links.sql.connections.watch import Watch
 from links.sql.model.session import Disconnected, Result, Session, SessionError
-from links.sql.model.timing import TIMING, backoff, jitter
+from links.sql.model.timing import TIMING, jitter
 from links.sql.postgres.catalog import CONNECTION_LIMITS
 from links.sql.postgres.ddl import DDL, MAX_NAME
 from links.sql.postgres.notifier import Announcer, channel_of, notification
@@ -208,7 +209,7 @@ class Listener(Notifier):
 
     @trio.lowlevel.enable_ki_protection  # Ctrl-C must reach the program, not the driver
     async def run(self) -> None:
-        pause = 0.0
+        failures = 0
         first, longest = RECONNECT_PAUSES
         if not self._required:
             await self._needed.wait()
@@ -219,10 +220,8 @@ class Listener(Notifier):
             except (SessionError, psycopg.Error, LinkError, trio.TooSlowError) as error:
                 self._report(_RECEIVING, error)
                 lasted = trio.current_time() > started + longest
-                if isinstance(error, _Unavailable):
-                    pause = longest
-                else:
-                    pause = backoff(0.0 if lasted else pause, first, longest)
+                failures = 1 if lasted else failures + 1
+                pause = longest if isinstance(error, _Unavailable) else backoff(failures, first=first, maximum=longest)
             await trio.sleep(jitter(pause))
 
     async def _listen(self) -> NoReturn:

@@ -2,7 +2,8 @@
 
 import pytest
 
-from actors.supervision.supervisor import Decision, GiveUp, Restart, RestartPolicy, backoff
+from actors.supervision.supervisor import Decision, GiveUp, Restart, RestartPolicy
+from links.base.backoff import backoff
 
 
 @pytest.mark.parametrize(

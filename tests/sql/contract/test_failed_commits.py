@@ -99,7 +99,7 @@ async def test_an_ack_outlasts_a_short_lock_on_its_row(shop: Shop, monkeypatch: 
     backend, locked, tried = shop.backend, trio.Event(), []
     backend.add(b"a")
     monkeypatch.setattr(TIMING, "refused_ack", 3600.0)
-    monkeypatch.setattr("links.sql.leases.writes.backoff", lambda *_: tried.append(1) or 0.01)
+    monkeypatch.setattr("links.sql.leases.writes.backoff", lambda *_, **__: tried.append(1) or 0.01)
 
     async def handler(delivery) -> None:
         await shop.write(delivery)
