@@ -36,7 +36,6 @@ __all__ = [
     "Recorded",
     "Recovered",
     "StateChanged",
-    "log",
 ]
 
 
@@ -72,7 +71,8 @@ class Recorded:
 
     Attributes:
         subscription: The subscription's name.
-        entry: Deliveries received, deliveries that reached a final status, or a change in the retry copies.
+        entry: A `settlement.Took` for deliveries received, or a `settlement.Ended` for those with a final status.
+            `settlement.CopiesOwed`, `settlement.CopiesPublished` and `settlement.CopiesLost` count retry copies.
         deliveries: The deliveries that the entry counts; empty for retry copies.
     """
 
@@ -105,7 +105,7 @@ class NoticeIssued:
     Attributes:
         subscription: The subscription's name.
         delivery: The affected delivery.
-        notice: A notice from `settlement.plans`; `str(notice)` describes it.
+        notice: What was done instead, and why. `str(notice)` gives that as text.
     """
 
     subscription: str

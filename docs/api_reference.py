@@ -22,8 +22,11 @@ PACKAGES = ("settlement", "actors", "links.amqp", "links.pubsub", "links.sql")
 # Members are also listed if they are inherited from an internal class, but not from one of these.
 DOCUMENTED_BASES = "Broker, Link, Source, BaseException, Enum, object"
 
-# Members that only the library itself uses, although their names have no underscore.
-INTERNAL = {"send_queue", "connects_to_any", "shares_queues_with", "declares"}
+# A member whose docstring starts like this is described only with the transport interface.
+NOT_FOR_APPLICATIONS = ("For the runtime", "For transports")
+TRANSPORT_INTERFACE = "links.abc"
+
+# Attributes that only the library itself uses, although their names have no underscore.
 INTERNAL_ATTRIBUTE = re.compile(r" {4}(block|sent_with|commits|rolled_back): ")
 
 
@@ -31,14 +34,13 @@ def exports(module: str) -> dict[str, str]:
     """Map each name that a module exports to the module that it comes from."""
     path = ROOT.joinpath(*module.split("."))
     path = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
-    origins, reexported, declared = {}, [], None
+    origins, declared = {}, []
     for statement in ast.parse(path.read_text()).body:
         match statement:
             case ast.Assign([ast.Name("__all__")], value):
                 declared = ast.literal_eval(value)
             case ast.ImportFrom(origin, names):
                 origins |= {each.asname or each.name: origin for each in names}
-                reexported += [each.name for each in names if each.asname == each.name]
             case (
                 ast.Assign([ast.Name(name)])
                 | ast.AnnAssign(ast.Name(name))
@@ -47,7 +49,21 @@ def exports(module: str) -> dict[str, str]:
                 | ast.AsyncFunctionDef(name)
             ):
                 origins[name] = module
-    return {name: origin for name, origin in origins.items() if name in (declared or reexported)}
+    return {name: origin for name, origin in origins.items() if name in declared}
+
+
+def runtime_members(kind: type) -> set[str]:
+    """Return the members that a class, or one of its bases, describes as being for the runtime or for transports."""
+    found = set()
+    for base in kind.__mro__:
+        if base.__module__.partition(".")[0] not in ("actors", "links", "settlement"):
+            continue
+        docstrings = {name: inspect.getdoc(member) or "" for name, member in vars(base).items()}
+        for (owner, name), lines in ModuleAnalyzer.for_module(base.__module__).find_attr_docs().items():
+            if owner == base.__qualname__:
+                docstrings[name] = lines[0]
+        found |= {name for name, text in docstrings.items() if text.startswith(NOT_FOR_APPLICATIONS)}
+    return found
 
 
 def hide_attributes(*event: Any) -> None:
@@ -87,6 +103,8 @@ class PublicModule(SphinxDirective):
                 continue
             if inspect.isclass(members[name]):
                 lines += [f".. autoclass:: {name}", "   :members:", f"   :inherited-members: {DOCUMENTED_BASES}"]
+                if module != TRANSPORT_INTERFACE and (hidden := runtime_members(members[name])):
+                    lines.append(f"   :exclude-members: {', '.join(sorted(hidden))}")
                 if issubclass(members[name], BaseException):
                     lines.append("   :show-inheritance:")
             elif inspect.isfunction(members[name]):
@@ -119,6 +137,5 @@ def setup(app: Sphinx) -> None:
     """Register the directives and the autodoc hooks."""
     app.add_directive("public-module", PublicModule)
     app.connect("autodoc-process-signature", context_manager_signature)
-    app.connect("autodoc-skip-member", lambda _app, _kind, name, *_: name in INTERNAL or None)
     app.connect("autodoc-process-docstring", hide_attributes, priority=400)  # before Napoleon converts the section
     app.connect("object-description-transform", runtime_members_last)

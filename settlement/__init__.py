@@ -11,7 +11,7 @@ from settlement.breaker import Breaker
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination, OutgoingMessage
 from settlement.failures import FailureRecord
-from settlement.ledger import Balance, FinalStatus, Ledger
+from settlement.ledger import Balance, CopiesLost, CopiesOwed, CopiesPublished, Ended, FinalStatus, Ledger, Took
 from settlement.outcomes import Ack, DeadLetter, Drop, Duration, Outcome, Retry, RetryAfter
 from settlement.plans import Plan, Publish, Wait
 from settlement.policy import FailFast, Policy
@@ -22,11 +22,15 @@ __all__ = [
     "Balance",
     "Breaker",
     "Copies",
+    "CopiesLost",
+    "CopiesOwed",
+    "CopiesPublished",
     "DeadLetter",
     "Delivery",
     "Destination",
     "Drop",
     "Duration",
+    "Ended",
     "FailFast",
     "FailureRecord",
     "FinalStatus",
@@ -42,5 +46,6 @@ __all__ = [
     "RetryAfter",
     "Scheduled",
     "Stored",
+    "Took",
     "Wait",
 ]

@@ -54,24 +54,9 @@ from settlement.attempts import RETRY_HEADER, copied_headers
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination, OutgoingMessage, publishable
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, Drop, Retry, RetryAfter, as_optional_seconds
+from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter, as_optional_seconds
 from settlement.plans import CapReached, DelayIgnored, Notice, Plan, Publish, Step, Unsayable, Wait, dead_letter_notice
-from settlement.policy import DeadLetter, Ending, Policy, RetryDecision, is_uncounted
-
-__all__ = [
-    "AT_LEAST_ONCE",
-    "AT_MOST_ONCE",
-    "LONGEST",
-    "Accepted",
-    "Delays",
-    "Facts",
-    "Kept",
-    "Modified",
-    "Rejected",
-    "Settle",
-    "SettlementAction",
-    "decide",
-]
+from settlement.policy import Ending, Policy, RetryDecision, is_uncounted
 
 
 @attrs.frozen

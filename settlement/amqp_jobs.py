@@ -24,15 +24,6 @@ from settlement.delivery import Delivery, OutgoingMessage, publishable
 from settlement.ledger import FinalStatus
 from settlement.plans import Plan, Publish, Wait
 
-__all__ = [
-    "Waiting",
-    "amqp_priority",
-    "copy_due_in",
-    "decide_early",
-    "kept_by_link",
-    "priorities",
-]
-
 _DEFAULT_PRIORITY: Final = 4
 """The priority of an AMQP message that has none (AMQP 1.0 §3.2.1). It stands for a job's priority 0."""
 

@@ -10,8 +10,6 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-__all__ = ["REPLAY_HEADER", "RETRY_HEADER", "attempt", "copied_headers", "header_count"]
-
 RETRY_HEADER = "x-ruststream-retry-count"
 """The default name of the retry-count header.
 

@@ -11,8 +11,6 @@ import attrs
 from settlement.delivery import Delivery
 from settlement.outcomes import RetryAfter, as_seconds, seconds
 
-__all__ = ["Backoff"]
-
 _HASHED_BYTES = 256
 """How many bytes from the start of a body go into the hash that decides the jitter."""
 

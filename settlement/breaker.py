@@ -11,8 +11,6 @@ from settlement.groups import leaves
 from settlement.outcomes import Duration, seconds
 from settlement.policy import positive
 
-__all__ = ["Breaker"]
-
 
 def _exception_classes(on: type[Exception] | Iterable[type[Exception]]) -> tuple[type[Exception], ...]:
     given: object = on

@@ -8,8 +8,6 @@ import sys
 from collections.abc import Callable
 from types import FunctionType, MethodType
 
-__all__ = ["argument_problem", "signature_of", "sync_call_problem"]
-
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return `inspect.signature(function)`, even if an annotation names a type that only a type checker imports."""

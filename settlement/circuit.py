@@ -54,8 +54,6 @@ from typing import Any, Final, NamedTuple
 from settlement.breaker import Breaker
 from settlement.ledger import FinalStatus
 
-__all__ = ["Charge", "Circuit", "Phase"]
-
 MAX_REMEMBERED: Final = 10_000
 """The number of failed messages that a breaker remembers. One that it has forgotten is treated as new."""
 MAX_ROUND: Final = 16

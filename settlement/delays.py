@@ -11,8 +11,6 @@ from settlement.delivery import Destination
 from settlement.outcomes import Duration, seconds
 from settlement.policy import positive
 
-__all__ = ["Copies", "Hold", "Native", "Scheduled", "Stored"]
-
 
 def _max_waiting(count: int) -> int:
     return positive("Copies(max_waiting)", count)

@@ -11,17 +11,6 @@ import attrs
 
 from settlement.outcomes import Duration, as_optional_seconds, seconds
 
-__all__ = [
-    "NO_HEADERS",
-    "Delivery",
-    "Destination",
-    "OutgoingMessage",
-    "check_message",
-    "decoded",
-    "name_of",
-    "new_delivery",
-]
-
 T = TypeVar("T")
 
 NO_HEADERS: Mapping[str, bytes] = MappingProxyType({})

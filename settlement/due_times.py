@@ -16,8 +16,6 @@ from settlement.backoff import Backoff
 from settlement.outcomes import RetryAfter
 from settlement.policy import Policy, RetryDecision
 
-__all__ = ["DUE_HEADER", "LONGEST_DELAY", "encode_due", "longest_delay", "time_left"]
-
 DUE_HEADER: Final = "x-settlement-due"
 """The name of the header that holds the due time. It must not be one that an application may be using already."""
 

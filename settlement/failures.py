@@ -13,8 +13,6 @@ from settlement.delivery import Delivery
 from settlement.groups import leaves
 from settlement.outcomes import DeadLetter, Outcome, Retry
 
-__all__ = ["FAILURE_HEADERS", "PLACE_HEADER", "WORKER_HEADER", "FailureRecord"]
-
 FAILURE_HEADERS: Final = (
     "x-failure-error-type",
     "x-failure-reason",

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import NoReturn, TypeVar, cast
 
-__all__ = ["alone", "leaves", "raise_bare"]
-
 E = TypeVar("E", bound=BaseException)
 
 

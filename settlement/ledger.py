@@ -17,18 +17,6 @@ from typing import TypeAlias
 
 import attrs
 
-__all__ = [
-    "Balance",
-    "CopiesLost",
-    "CopiesOwed",
-    "CopiesPublished",
-    "Ended",
-    "Entry",
-    "FinalStatus",
-    "Ledger",
-    "Took",
-]
-
 
 class FinalStatus(Enum):
     """How a delivery ended.

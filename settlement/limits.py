@@ -8,8 +8,6 @@ from typing import Final
 
 import attrs
 
-__all__ = ["Limit"]
-
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,99}")
 _MAX_CONCURRENCY: Final = 1_000_000
 _MIN_RATE: Final = 1e-8

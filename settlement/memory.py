@@ -25,9 +25,9 @@ from settlement.delays import Copies, Native
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.failures import FailureRecord
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, Drop, Retry, RetryAfter, as_seconds
+from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter, as_seconds
 from settlement.plans import CapReached, Plan, Publish, Wait, dead_letter_notice
-from settlement.policy import DeadLetter, Ending, Policy, RetryDecision, is_uncounted
+from settlement.policy import Ending, Policy, RetryDecision, is_uncounted
 
 __all__ = ["Accept", "Delays", "Facts", "PutBack", "Reject", "SettlementAction", "decide"]
 

@@ -15,19 +15,6 @@ import attrs
 
 from settlement.limits import Limit
 
-__all__ = [
-    "Ack",
-    "DeadLetter",
-    "Drop",
-    "Duration",
-    "Outcome",
-    "Retry",
-    "RetryAfter",
-    "is_outcome",
-    "no_outcome",
-    "seconds",
-]
-
 Duration: TypeAlias = float | timedelta
 """A length of time, in seconds or as a `datetime.timedelta`."""
 

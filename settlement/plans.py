@@ -15,22 +15,6 @@ from settlement.failures import FailureRecord
 from settlement.ledger import FinalStatus
 from settlement.outcomes import as_seconds
 
-__all__ = [
-    "AttemptCounted",
-    "CapReached",
-    "DelayBeyondLease",
-    "DelayIgnored",
-    "NoRetryLimit",
-    "Notice",
-    "Outlived",
-    "Plan",
-    "Publish",
-    "Step",
-    "TooLong",
-    "Unsayable",
-    "Wait",
-]
-
 V_co = TypeVar("V_co", covariant=True)
 
 

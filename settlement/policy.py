@@ -15,8 +15,6 @@ from settlement.delivery import Delivery, Destination, name_of
 from settlement.groups import leaves
 from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter, describe_invalid
 
-__all__ = ["Answer", "DeadLetter", "Ending", "FailFast", "FailureAnswer", "Policy", "RetryDecision", "positive"]
-
 
 def positive(name: str, value: object) -> int:
     """Validate a positive integer.

@@ -26,11 +26,9 @@ import attrs
 
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, Drop, Duration, Retry, RetryAfter, seconds
+from settlement.outcomes import Ack, DeadLetter, Drop, Duration, Retry, RetryAfter, seconds
 from settlement.plans import CapReached, DelayBeyondLease, Outlived, Plan, Publish, Wait, counted_anyway
-from settlement.policy import DeadLetter, Ending, Policy
-
-__all__ = ["CAP_RANGE", "Acknowledge", "Facts", "Nack", "SettlementAction", "check", "decide"]
+from settlement.policy import Ending, Policy
 
 CAP_RANGE = range(5, 101)
 """The values of `max_attempts` that a Pub/Sub dead-letter policy accepts, 5 to 100."""

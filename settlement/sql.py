@@ -29,32 +29,19 @@ import attrs
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.failures import FailureRecord
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, Drop, Duration, Retry, RetryAfter, as_optional_seconds, as_seconds, seconds
+from settlement.outcomes import (
+    Ack,
+    DeadLetter,
+    Drop,
+    Duration,
+    Retry,
+    RetryAfter,
+    as_optional_seconds,
+    as_seconds,
+    seconds,
+)
 from settlement.plans import CapReached, DelayIgnored, Plan, Publish, counted_anyway
-from settlement.policy import DeadLetter, Ending, Policy, RetryDecision, is_uncounted
-
-__all__ = [
-    "EVENTS",
-    "AdvisoryLock",
-    "ClaimStrategy",
-    "Column",
-    "Custom",
-    "Delay",
-    "Facts",
-    "Finish",
-    "Lease",
-    "MarkDead",
-    "MoveToGroup",
-    "MoveToTable",
-    "PutBack",
-    "RecordFailure",
-    "RowLock",
-    "SettlementAction",
-    "check",
-    "decide",
-    "lease_of",
-]
-
+from settlement.policy import Ending, Policy, RetryDecision, is_uncounted
 
 ID_HEADER = "x-id-change"
 """Holds both ids of a row that was given a new one in a dead-letter table, as `old -> new`."""

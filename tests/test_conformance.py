@@ -18,21 +18,12 @@ import trio.testing
 
 from links.abc import Broker, ConnectionState, Link, Lost, Publisher, Received, Settlement, SettlementMode, Verdict
 from links.errors import LeaseLost, LinkBroken, NotConnected, PublishNotAccepted
-from links.memory import MemoryBroker, MemoryLink, MemoryPublisher, MemoryQueue
+from links.memory import MemoryBroker, MemoryPublisher, MemoryQueue
+from links.memory.link import MemoryLink
 from links.memory.store import MemoryStore
 from links.sql import AdvisoryLock, Lease, SqlBroker, SqlQueue, Table
-from links.testing import (
-    CHECKS,
-    Capabilities,
-    Check,
-    CheckContext,
-    ConformanceError,
-    Harness,
-    Recorder,
-    RetryLimitSupport,
-    Routing,
-    run_all,
-)
+from links.testing import CHECKS, Capabilities, Check, ConformanceError, Harness, RetryLimitSupport, Routing, run_all
+from links.testing.conformance.runner import CheckContext, Recorder
 from settlement import Copies, DeadLetter, Delivery, Drop, Native, OutgoingMessage, Plan, Policy
 from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject, SettlementAction

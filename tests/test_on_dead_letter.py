@@ -6,7 +6,7 @@ import trio
 
 from actors import BatchSubscription, Subscription, open_runtime
 from links.memory import MemoryBroker
-from links.testing import CheckContext, Recorder
+from links.testing.conformance.runner import CheckContext, Recorder
 from settlement import Ack, DeadLetter, Policy, Retry
 from tests.support.every_transport import stack, transport
 from tests.support.waiting import PATIENCE

@@ -8,7 +8,7 @@ import trio
 
 from actors import Subscription, open_runtime
 from links.abc import SettlementMode
-from links.testing import CheckContext
+from links.testing.conformance.runner import CheckContext
 from settlement import Drop, Policy, RetryAfter
 from tests.support.every_transport import embedded_pubsub, stack, transport
 from tests.support.waiting import PATIENCE

@@ -12,7 +12,7 @@ import trio
 from actors import BatchSubscription, Subscription, open_runtime
 from actors.events import Recorded
 from links.abc import SettlementMode
-from links.testing import CheckContext, Recorder
+from links.testing.conformance.runner import CheckContext, Recorder
 from settlement import Breaker, Policy, RetryAfter
 from settlement.ledger import Ended, FinalStatus
 from tests.support.every_transport import ArtemisHarness, embedded_pubsub, stack, transport

@@ -9,7 +9,7 @@ from links.abc import Publisher
 from links.amqp import AmqpBroker
 from links.errors import LinkBroken, NotConnected, PublishNotAccepted
 from links.memory import MemoryBroker
-from links.testing import CheckContext
+from links.testing.conformance.runner import CheckContext
 from settlement import OutgoingMessage
 from tests.support.amqp_fixtures import take
 from tests.support.every_transport import embedded_pubsub, stack, transport

@@ -11,14 +11,29 @@ try:
 except ModuleNotFoundError as missing:
     raise _extras.missing_extra("amqp", "links.amqp", missing) from missing
 
-from links.amqp.addresses import Queue as Queue
-from links.amqp.addresses import Raw as Raw
-from links.amqp.addresses import Topic as Topic
-from links.amqp.broker import AmqpBroker as AmqpBroker
-from links.amqp.embedded.broker import EmbeddedBroker as EmbeddedBroker
-from links.amqp.embedded.store import QueuePolicy as QueuePolicy
-from links.amqp.metadata import Metadata as Metadata
-from links.amqp.publisher import AmqpPublisher as AmqpPublisher
-from links.amqp.source import AmqpSource as AmqpSource
-from settlement.amqp import AT_LEAST_ONCE as AT_LEAST_ONCE
-from settlement.amqp import AT_MOST_ONCE as AT_MOST_ONCE
+from links.amqp.addresses import Queue, Raw, Topic
+from links.amqp.broker import AmqpBroker
+from links.amqp.embedded.broker import EmbeddedBroker
+from links.amqp.embedded.store import QueuePolicy
+from links.amqp.metadata import Metadata
+from links.amqp.publisher import AmqpPublisher
+from links.amqp.source import AmqpSource
+from links.amqp.vendors.management import Management
+from links.amqp.vendors.rabbitmq import QueueInfo
+from settlement.amqp import AT_LEAST_ONCE, AT_MOST_ONCE
+
+__all__ = [
+    "AT_LEAST_ONCE",
+    "AT_MOST_ONCE",
+    "AmqpBroker",
+    "AmqpPublisher",
+    "AmqpSource",
+    "EmbeddedBroker",
+    "Management",
+    "Metadata",
+    "Queue",
+    "QueueInfo",
+    "QueuePolicy",
+    "Raw",
+    "Topic",
+]

@@ -4,33 +4,7 @@ Start with `MemoryBroker`. This package is also the reference implementation of 
 """
 
 from links.memory.broker import MemoryBroker
-from links.memory.link import MemoryLink
-from links.memory.log import (
-    Delivered,
-    Entry,
-    FinalStates,
-    Published,
-    Returned,
-    Settled,
-    SettlementFailed,
-    Withdrawn,
-    replay,
-)
 from links.memory.publisher import MemoryPublisher
 from links.memory.source import MemoryQueue
 
-__all__ = [
-    "Delivered",
-    "Entry",
-    "FinalStates",
-    "MemoryBroker",
-    "MemoryLink",
-    "MemoryPublisher",
-    "MemoryQueue",
-    "Published",
-    "Returned",
-    "Settled",
-    "SettlementFailed",
-    "Withdrawn",
-    "replay",
-]
+__all__ = ["MemoryBroker", "MemoryPublisher", "MemoryQueue"]

@@ -13,8 +13,10 @@ try:
 except ModuleNotFoundError as missing:
     raise _extras.missing_extra("pubsub", "links.pubsub", missing) from missing
 
-from links.pubsub.broker import PubSubBroker as PubSubBroker
-from links.pubsub.consuming.metadata import publish_time as publish_time
-from links.pubsub.embedded.server import EmbeddedPubSub as EmbeddedPubSub
-from links.pubsub.publisher import PubSubPublisher as PubSubPublisher
-from links.pubsub.source import PubSubSource as PubSubSource
+from links.pubsub.broker import PubSubBroker
+from links.pubsub.consuming.metadata import publish_time
+from links.pubsub.embedded.server import EmbeddedPubSub
+from links.pubsub.publisher import PubSubPublisher
+from links.pubsub.source import PubSubSource
+
+__all__ = ["EmbeddedPubSub", "PubSubBroker", "PubSubPublisher", "PubSubSource", "publish_time"]

@@ -23,27 +23,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from links.testing.conformance import batches, context, deliveries, faults, lifecycle, link, outages, outcomes, plans
-from links.testing.conformance.harness import Capabilities as Capabilities
-from links.testing.conformance.harness import Harness as Harness
-from links.testing.conformance.harness import RetryLimitSupport as RetryLimitSupport
-from links.testing.conformance.harness import Routing as Routing
-from links.testing.conformance.runner import Check as Check
-from links.testing.conformance.runner import CheckContext as CheckContext
-from links.testing.conformance.runner import ConformanceError as ConformanceError
-from links.testing.conformance.runner import Recorder as Recorder
-from links.testing.conformance.runner import check as check
+from links.testing.conformance.harness import Capabilities, Harness, RetryLimitSupport, Routing
+from links.testing.conformance.runner import Check, ConformanceError
 
 __all__ = [
     "CHECKS",
     "Capabilities",
     "Check",
-    "CheckContext",
     "ConformanceError",
     "Harness",
-    "Recorder",
     "RetryLimitSupport",
     "Routing",
-    "check",
     "run_all",
 ]
 
@@ -53,7 +43,7 @@ CHECKS: Sequence[Check] = tuple(
     for each in vars(module).values()
     if isinstance(each, Check)
 )
-"""All built-in checks. Use the `check` decorator to write more."""
+"""All checks of the suite."""
 
 
 async def run_all(harness: Harness, checks: Sequence[Check] = CHECKS) -> dict[str, str]:
@@ -61,7 +51,7 @@ async def run_all(harness: Harness, checks: Sequence[Check] = CHECKS) -> dict[st
 
     Args:
         harness: The transport under test.
-        checks: The checks to run. Defaults to all built-in checks.
+        checks: The checks to run. Defaults to all of them.
 
     Returns:
         The reason for each check that could not run, by `str(check)`.

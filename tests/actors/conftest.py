@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from actors import Runtime
-from links.memory import MemoryBroker, replay
+from links.memory import MemoryBroker
+from links.memory.log import replay
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,8 @@ import trio
 
 from actors import HandlerFailed, LinkGaveUp, Runtime, Subscription, open_runtime
 from links.abc import SettlementMode
-from links.memory import MemoryBroker, Returned
+from links.memory import MemoryBroker
+from links.memory.log import Returned
 from settlement import Ack, Copies, Delivery, FailFast, Policy, Retry, RetryAfter
 from tests.actors.doubles import HANGS, Clock, ScriptedBroker, ScriptedQueue, answers, ledger_counts, numbered, stored
 from tests.faults.schedule import sized

@@ -12,7 +12,8 @@ import trio
 from actors import Instrument, LinkGaveUp, Runtime, Subscription, connected, open_runtime
 from actors.events import Recovered, StateChanged
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
-from links.memory import MemoryBroker, MemoryLink
+from links.memory import MemoryBroker
+from links.memory.link import MemoryLink
 from settlement import RetryAfter
 from tests.actors.doubles import ScriptedBroker, ScriptedLink, ScriptedQueue, answers, numbered, rejected
 

@@ -47,9 +47,9 @@ from links.abc import Received
 from settlement.amqp import Kept
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import Ended, FinalStatus, Ledger, Took
-from settlement.outcomes import Outcome
+from settlement.outcomes import DeadLetter, Outcome
 from settlement.plans import Plan, Publish, Wait
-from settlement.policy import DeadLetter, Policy
+from settlement.policy import Policy
 from tests.faults.oracle import INTERRUPTED, Action, Call, Ending, Expectation, Rules, is_interrupted
 
 __all__ = ["SETTLED", "Consumer", "DeliveryRecord", "History", "checked_in_flight"]

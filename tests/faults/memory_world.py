@@ -13,17 +13,9 @@ import attrs
 from actors import connected
 from links.abc import SettlementMode
 from links.errors import LinkBroken
-from links.memory import (
-    Delivered,
-    MemoryBroker,
-    MemoryLink,
-    MemoryQueue,
-    Published,
-    Returned,
-    Settled,
-    SettlementFailed,
-    replay,
-)
+from links.memory import MemoryBroker, MemoryQueue
+from links.memory.link import MemoryLink
+from links.memory.log import Delivered, Published, Returned, Settled, SettlementFailed, replay
 from links.memory.publisher import MemoryPublisher
 from links.memory.store import MemoryStore
 from settlement import Copies, Delivery, Native, OutgoingMessage

@@ -14,7 +14,8 @@ from links.errors import (
     OperationFailed,
     SettlementUnknown,
 )
-from links.memory import MemoryBroker, SettlementFailed, replay
+from links.memory import MemoryBroker
+from links.memory.log import SettlementFailed, replay
 from settlement.ledger import FinalStatus
 from settlement.memory import PutBack
 from tests.support.memory_fixtures import attached, bodies, call, kinds, log_of, raises_promptly, settlements_for

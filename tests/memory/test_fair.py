@@ -11,8 +11,9 @@ import trio
 import trio.testing
 
 from actors import App, Job, Limit
-from links.memory import MemoryBroker, replay
+from links.memory import MemoryBroker
 from links.memory.fair_link import FairLink
+from links.memory.log import replay
 from links.runtime import queues_for_test, with_key_limit
 from settlement import OutgoingMessage, RetryAfter
 from settlement.memory import PutBack

@@ -13,7 +13,8 @@ from links.errors import (
     LinkRefused,
     PublishNotAccepted,
 )
-from links.memory import MemoryBroker, Returned, replay
+from links.memory import MemoryBroker
+from links.memory.log import Returned, replay
 from tests.support.memory_fixtures import attached, bodies, call, kept_open, log_of, raises_promptly, run_until_broken
 
 pytestmark = pytest.mark.memory

@@ -9,7 +9,8 @@ import trio.testing
 
 from links.abc import Link, Received, Settlement
 from links.errors import LeaseLost, NotConnected, PublishNotAccepted
-from links.memory import Delivered, Entry, MemoryBroker, MemoryQueue, Published, Returned, Settled, replay
+from links.memory import MemoryBroker, MemoryQueue
+from links.memory.log import Delivered, Entry, Published, Returned, Settled, replay
 from settlement import (
     Ack,
     Copies,

@@ -11,7 +11,8 @@ import trio.testing
 
 from links.abc import Link, Settlement, SettlementMode
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, NotApplied, OperationFailed, SettlementUnknown
-from links.memory import Delivered, Entry, MemoryBroker, MemoryQueue, Returned, replay
+from links.memory import MemoryBroker, MemoryQueue
+from links.memory.log import Delivered, Entry, Returned, replay
 from settlement import Plan
 from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject

@@ -9,7 +9,8 @@ import trio
 import trio.testing
 
 from links.errors import LeaseLost, SettlementUnknown
-from links.memory import Delivered, MemoryBroker, Published, Returned, Settled, replay
+from links.memory import MemoryBroker
+from links.memory.log import Delivered, Published, Returned, Settled, replay
 from settlement import OutgoingMessage
 from settlement.memory import Accept, PutBack, Reject, SettlementAction
 from tests.support.memory_fixtures import attached, bodies, kinds, settlement_for, settlements_for

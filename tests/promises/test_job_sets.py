@@ -13,7 +13,7 @@ import trio
 
 from actors import App, Job, Limit
 from actors.admin import Filter, SetProgress
-from links.amqp.embedded import EmbeddedBroker
+from links.amqp import EmbeddedBroker
 from links.errors import PublishNotAccepted
 from links.pubsub import EmbeddedPubSub
 from links.sql import SqlBroker

@@ -15,9 +15,9 @@ from settlement.amqp import AT_MOST_ONCE, LONGEST, Accepted, Facts, Modified, Re
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, Drop, Retry, RetryAfter
+from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter
 from settlement.plans import CapReached, DelayIgnored, NoRetryLimit, Notice, Plan, Publish, Unsayable, Wait
-from settlement.policy import DeadLetter, Ending, Policy
+from settlement.policy import Ending, Policy
 
 HEADER = "x-ruststream-retry-count"
 

@@ -21,9 +21,9 @@ from settlement import amqp, memory, pubsub, sql
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, OutgoingMessage, name_of
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, Drop, Retry, RetryAfter
+from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter
 from settlement.plans import CapReached, Plan, Publish, Wait
-from settlement.policy import DeadLetter, Ending, Policy
+from settlement.policy import Ending, Policy
 from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.slow

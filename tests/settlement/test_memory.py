@@ -14,9 +14,9 @@ from settlement.delays import Copies, Native
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
 from settlement.memory import Accept, Facts, PutBack, Reject, SettlementAction, decide
-from settlement.outcomes import Ack, Drop, Retry, RetryAfter
+from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter
 from settlement.plans import CapReached, NoRetryLimit, Notice, Plan, Publish, Wait
-from settlement.policy import DeadLetter, Ending, Policy
+from settlement.policy import Ending, Policy
 
 HEADER = "x-ruststream-retry-count"
 

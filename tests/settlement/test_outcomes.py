@@ -9,8 +9,8 @@ from typing import Any
 import attrs
 import pytest
 
-from settlement.outcomes import Ack, Drop, Retry, RetryAfter, is_outcome, no_outcome, seconds
-from settlement.policy import DeadLetter, FailFast
+from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter, is_outcome, no_outcome, seconds
+from settlement.policy import FailFast
 
 
 @pytest.mark.parametrize("delay", [-1, -0.001, -math.inf, math.inf, math.nan, True, False, "5", None, 10**400])

@@ -9,8 +9,8 @@ import pytest
 
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery
-from settlement.outcomes import Ack, Drop, Retry, RetryAfter
-from settlement.policy import Answer, DeadLetter, FailFast, Policy, RetryDecision, positive
+from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter
+from settlement.policy import Answer, FailFast, Policy, RetryDecision, positive
 
 DELIVERY = Delivery(
     body=b"", message=b"", headers={}, attempt=2, redelivery_count=None, source="orders", id="7", key=None

@@ -13,9 +13,9 @@ import pytest
 
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, Drop, Retry, RetryAfter
+from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter
 from settlement.plans import CapReached, DelayBeyondLease, Outlived, Plan, Publish, Wait
-from settlement.policy import DeadLetter, Ending, Policy
+from settlement.policy import Ending, Policy
 from settlement.pubsub import Acknowledge, Facts, Nack, SettlementAction, check, decide
 
 

@@ -22,7 +22,7 @@ from typing import Any
 
 from actors import LinkGaveUp
 from links.errors import LinkError, LinkRefused
-from links.memory import Returned, Settled
+from links.memory.log import Returned, Settled
 from settlement import Ack, OutgoingMessage
 from settlement.groups import leaves
 from tests.simulation.actions import visible_state

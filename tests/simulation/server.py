@@ -10,7 +10,9 @@ from typing import Any
 import trio
 
 from links.errors import ConnectionBroken
-from links.memory import Entry, MemoryBroker, MemoryLink, MemoryQueue
+from links.memory import MemoryBroker, MemoryQueue
+from links.memory.link import MemoryLink
+from links.memory.log import Entry
 from links.memory.store import MemoryStore
 from settlement import OutgoingMessage
 from tests.support.memory_outages import UNREACHABLE, Route

@@ -18,7 +18,9 @@ from actors import BatchSubscription, Health, Runtime, Subscription
 from actors.events import Disconnected
 from links.abc import SettlementMode
 from links.errors import OperationFailed
-from links.memory import Delivered, Entry, MemoryLink, MemoryQueue, Returned, Settled
+from links.memory import MemoryQueue
+from links.memory.link import MemoryLink
+from links.memory.log import Delivered, Entry, Returned, Settled
 from settlement import Ack, Copies, DeadLetter, Delivery, Drop, Native, OutgoingMessage, Policy, Retry, RetryAfter
 from tests.simulation.server import Client, Server
 

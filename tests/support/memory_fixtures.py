@@ -8,7 +8,8 @@ import trio
 
 from links.abc import Link, Received, Settlement, Verdict
 from links.errors import ConnectionBroken
-from links.memory import Entry, MemoryBroker, MemoryQueue
+from links.memory import MemoryBroker, MemoryQueue
+from links.memory.log import Entry
 from settlement import OutgoingMessage, Plan
 from settlement.ledger import FinalStatus
 from settlement.memory import Accept, SettlementAction

@@ -11,7 +11,8 @@ import trio
 
 from actors import BatchSubscription, HandlerFailed, Subscription, open_runtime
 from actors.events import Degraded, HandlerRaised, Recovered, StateChanged
-from links.memory import MemoryBroker, MemoryLink, MemoryQueue
+from links.memory import MemoryBroker, MemoryQueue
+from links.memory.link import MemoryLink
 from settlement import Backoff, Breaker, Copies, DeadLetter, Drop, Native, Policy, Retry, RetryAfter
 from settlement.circuit import MAX_REMEMBERED, Circuit
 from tests.actors.doubles import numbered

@@ -8,7 +8,8 @@ import trio
 
 from actors import BatchSubscription, HandlerFailed, open_runtime
 from links.abc import SettlementMode
-from links.memory import MemoryBroker, Returned
+from links.memory import MemoryBroker
+from links.memory.log import Returned
 from settlement import Ack, Copies, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from tests.actors.doubles import HANGS, Clock, ScriptedBroker, ScriptedQueue, bodies, ledger_counts, numbered, stored
 

@@ -14,7 +14,8 @@ from actors import BatchSubscription, LinkGaveUp, Subscription, open_runtime
 from actors.events import Disconnected, Event, Recovered
 from links.abc import Link, Received
 from links.errors import ConnectionBroken, LinkBroken, NotApplied, OperationFailed
-from links.memory import MemoryBroker, MemoryLink, MemoryQueue
+from links.memory import MemoryBroker, MemoryQueue
+from links.memory.link import MemoryLink
 from settlement import Delivery
 from tests.actors.doubles import (
     Clock,

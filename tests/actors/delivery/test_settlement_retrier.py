@@ -10,7 +10,8 @@ import trio
 from actors import BatchSubscription, Subscription, open_runtime
 from links.abc import SettlementMode
 from links.errors import LeaseLost, NotApplied
-from links.memory import MemoryBroker, MemoryLink
+from links.memory import MemoryBroker
+from links.memory.link import MemoryLink
 from settlement import Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from tests.actors.doubles import (
     HANGS,

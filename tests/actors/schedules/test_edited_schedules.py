@@ -7,7 +7,8 @@ import pytest
 import trio
 
 from actors import Schedule, open_runtime
-from links.memory import MemoryBroker, replay
+from links.memory import MemoryBroker
+from links.memory.log import replay
 
 pytestmark = [pytest.mark.memory, pytest.mark.slow]
 

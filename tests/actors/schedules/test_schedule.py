@@ -19,7 +19,8 @@ from actors.monitoring.metrics import Metrics
 from actors.portal import Portal
 from links.abc import Publisher, SchedulingPublisher
 from links.errors import LinkRefused
-from links.memory import MemoryBroker, replay
+from links.memory import MemoryBroker
+from links.memory.log import replay
 from settlement import Drop, OutgoingMessage, Policy, RetryAfter
 from settlement.delivery import check_message
 

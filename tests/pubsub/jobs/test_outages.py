@@ -10,7 +10,7 @@ from links.pubsub import PubSubBroker
 from links.pubsub.consuming.ack_batcher import AckBatcher
 from links.pubsub.consuming.link import PubSubLink
 from links.pubsub.embedded.backlog import Backlog
-from links.testing import CheckContext
+from links.testing.conformance.runner import CheckContext
 from settlement import Retry
 from tests.pubsub.test_conformance import harness
 from tests.support.pubsub_fixtures import PROJECT, full_name, restarting

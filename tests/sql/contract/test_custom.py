@@ -18,7 +18,8 @@ from links.abc import Link
 from links.errors import LeaseLost, LinkRefused, NotApplied
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, SqlQueue, Table
 from settlement import Ack, Delivery, Drop, Policy, Retry, RetryAfter
-from settlement.policy import DeadLetter, Ending
+from settlement.outcomes import DeadLetter
+from settlement.policy import Ending
 from settlement.sql import ClaimStrategy
 from tests.servers.mysql import KINDS
 from tests.support.mysql_tables import MysqlTables
