@@ -46,10 +46,10 @@ from actors.subscription import AnySubscription, BatchSubscription, OfJob
 from actors.supervision.drain import Drain
 from actors.supervision.startup import StartUp
 from actors.supervision.supervisor import RestartLimits, Supervisor, unless_broken
-from links.abc import Broker, ConnectionState, Publisher, in_background, log, log_fields
+from links.abc import LINK, Broker, ConnectionState, Publisher, in_background, log, log_fields
 from links.base.background import if_slow
 from links.errors import ConnectionBroken, LinkError, LinkRefused
-from links.runtime import LINK, PROBLEMS, connection_of, resources_of
+from links.runtime import PROBLEMS, resources_of
 from settlement.ledger import Ledger
 
 RECONNECT_WAIT: Final = 60.0
@@ -209,7 +209,7 @@ class RunningSubscription:
             with trio.move_on_after(RECONNECT_WAIT):
                 await broker.until_up(after=self._connection_in_use)
         await broker.until_up()
-        self._connection_in_use = connection_of(broker).count
+        self._connection_in_use = broker.connection_count
         self._supervisor.history.exclude_time(trio.current_time() - began)
 
     async def _until_a_slot_is_free(self) -> None:
@@ -448,7 +448,7 @@ class RunningSubscription:
     @property
     def ready(self) -> bool:
         """Whether the link is attached, paused, or detached although nothing has failed."""
-        return is_ready(self._cause, connected=connection_of(self.source.broker).state is ConnectionState.UP)
+        return is_ready(self._cause, connected=self.source.broker.state is ConnectionState.UP)
 
     @property
     def brokers(self) -> list[Broker]:

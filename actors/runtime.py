@@ -15,7 +15,7 @@ from typing import Any, TypeVar, cast
 
 import trio
 
-from actors.admission.pauses import PauseFollower, PauseTable
+from actors.admission.pauses import PauseFollower
 from actors.admission.share_keeper import StoreCheck, keepers_of
 from actors.calling.event_loops import RUN_IN_ASYNCIO, needs_asyncio
 from actors.calling.middleware import with_middleware
@@ -34,9 +34,12 @@ from actors.supervision.connection import Connection
 from actors.supervision.drain import Drain
 from actors.supervision.startup import StartUp
 from actors.supervision.supervisor import RestartLimits, Supervisor
-from links.abc import Broker, ConnectionState, Publisher, log, require_trio
+from links.abc import Broker, ConnectionState, PauseTable, Publisher, log, require_trio
+from links.base.cleanup import CleanupLimit
+from links.base.sharing import Role
+from links.either_loop import current_loop
 from links.errors import LinkError
-from links.runtime import OPEN_BROKER, CleanupLimit, Role, connection_of, current_loop, resources_of, with_resources
+from links.runtime import OPEN_BROKER, resources_of, with_resources
 from settlement.delivery import NO_HEADERS
 from settlement.groups import alone, leaves, raise_bare
 from settlement.ledger import Ledger
@@ -339,7 +342,7 @@ class Runtime:
         problems = [
             Problem(broker.name, "the connection", "not connected")
             for broker in self.brokers
-            if connection_of(broker).state is ConnectionState.DOWN
+            if broker.state is ConnectionState.DOWN
         ]
         for name, running in self._subscriptions.items():
             degraded = running.recorder.degraded.copy()

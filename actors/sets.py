@@ -21,10 +21,9 @@ from typing import Any, Final, TypeAlias, cast
 import trio
 
 from actors.reporting.recorder import LedgerRecorder
-from links.abc import Received, Source
+from links.abc import Received, SetStore, Source
 from links.base.background import if_slow
 from links.errors import LinkError
-from links.set_store import SetStore, in_sets
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
 from settlement.outcomes import PARKED, WAITED
@@ -136,7 +135,7 @@ def wakers_of(subscriptions: Iterable[tuple[Source[Any], LedgerRecorder]]) -> li
     """Return the wakers that some subscriptions need, given the source and the recorder of each."""
     wakers: dict[SetStore, SetWaker] = {}
     for source, recorder in subscriptions:
-        part = in_sets(source)
+        part = source.in_sets()
         if part is not None and not part.store.wakes_itself:
             if part.store not in wakers:
                 wakers[part.store] = SetWaker(part.store)
@@ -152,7 +151,7 @@ def when_set_has_ended(handler: Handler, source: Source[Any], recorder: LedgerRe
 
     Cancellation: during the check, the handler has not been called.
     """
-    part = in_sets(source)
+    part = source.in_sets()
     if part is None or not part.roles.closing:
         return handler
     store = part.store

@@ -14,8 +14,7 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar, overload
 
 import attrs
 
-from links.abc import Publisher, SettlementMode, Source
-from links.limit_store import LimitStore
+from links.abc import LimitStore, Publisher, SettlementMode, Source
 from links.runtime import resources_of
 from settlement.breaker import Breaker
 from settlement.callables import argument_problem, signature_of, sync_call_problem

@@ -9,7 +9,12 @@ The members come in three tiers, in this order within each class:
   `degraded`, and `Source.check`.
 * Each capability has a few members of its own: leases, confirmation, returns that use no attempt, handler transactions,
   stored delays, and delivery at most once. Jobs need `JobQueue` and `Creation`, and the operator tools `QueueAdmin`.
-* `Link.spreads`, `pipelines`, `settle_alone`, `overlap_from` and `prefetch` only tune the speed.
+* `Link.spreads`, `pipelines`, `settle_alone`, `overlap_from` and `prefetch`, and `Publisher.start_publish` and
+  `pipelines_keys`, only tune the speed.
+
+The runtime asks nothing of a transport that is not declared here. Limits, job sets, pauses, the commands for waiting
+jobs, and `App.testing(broker=…)` are for the built-in transports only. Their members have defaults too, but the
+classes that they exchange are not exported, and may change in any release.
 
 Each async method documents the effect of cancelling it. A link may shield only three operations from cancellation, each
 with a deadline: closing, releasing the messages of an interrupted `receive`, and a SQL settlement with its COMMIT or
@@ -18,8 +23,9 @@ ROLLBACK.
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Hashable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Hashable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import (
     AbstractAsyncContextManager,
@@ -29,7 +35,7 @@ from contextlib import (
 )
 from datetime import datetime
 from enum import Enum
-from typing import Any, Generic, NoReturn, TypeAlias, TypeVar
+from typing import Any, Final, Generic, NamedTuple, NoReturn, Protocol, TypeAlias, TypeVar, runtime_checkable
 
 import attrs
 import trio
@@ -43,11 +49,15 @@ from links.errors import NotConnected, RolledBack, SettlementError
 from settlement.attempts import REPLAY_HEADER, RETRY_HEADER
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, publishable
 from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, WORKER_HEADER, FailureRecord
+from settlement.key_limits import KeysUse
 from settlement.ledger import FinalStatus
 from settlement.limits import Limit
 from settlement.outcomes import Duration, Retry, as_seconds
 from settlement.plans import Plan, Publish, Step
 from settlement.policy import Ending, Policy
+from settlement.sets import Deletion, SetProgress, SetRoles
+from settlement.shares import LimitUse, Renewal, Request
+from settlement.waiting import JobChange, JobQuery, WaitingJob
 
 __all__ = [
     "Broker",
@@ -74,6 +84,19 @@ __all__ = [
 
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
+
+LINK: Final = "the link"
+"""The name of the operation under which a link's failure is reported.
+
+A link calls `degraded(LINK, None)` when the server replies that it has no messages. The runtime would otherwise wait
+for a delivery, or for a minute, before it counts the link as working.
+"""
+
+DEFAULT_LIMITS: Final = "job_limits"
+"""The name after which the tables of limits are named, unless `SqlBroker.limits` is given another."""
+
+READING_POLICY: Final = Policy()
+"""The policy of a link that only reads dead letters, to which advice about retries does not apply."""
 
 
 def require_trio(what: str) -> None:
@@ -361,10 +384,10 @@ class Link(ABC, Generic[R]):
         """
         raise NotImplementedError(f"{type(self).__name__} must implement extend() if its source has a lease")
 
-    def _claim_only_when_asked(self) -> None:
+    def claim_only_when_asked(self) -> None:
         """For the runtime: claim no message ahead of a call of `receive`, because it might not be able to start."""
 
-    def _work_has_stopped(self, received: Received[R]) -> None:
+    def work_has_stopped(self, received: Received[R]) -> None:
         """For the runtime: note that nothing works on a delivery any more that has ended without a settlement.
 
         `forget` comes earlier if the delivery was lost, because a handler in a thread may run on.
@@ -441,6 +464,9 @@ class Source(ABC, Generic[R]):
         refunds: True if `decide` observes `RetryAfter.counted`, and `postpone` is implemented. Otherwise every delay
             counts as an attempt, and the runtime warns once.
         has_due_times: Internal. Whether a message can arrive before it is due, so that `plan_early` is needed.
+        has_headers: For the runtime: whether its messages can have headers. If not, tracing adds none.
+        table_name: For the runtime: the name of the table that has the queue, and perhaps others, or None.
+        set_roles: For the runtime: what its messages can be in job sets. If anything, `in_sets` is implemented.
     """
 
     name: str
@@ -455,6 +481,9 @@ class Source(ABC, Generic[R]):
     decodes: bool = False
     refunds: bool = False
     has_due_times: bool = False
+    has_headers: bool = True
+    table_name: str | None = None
+    set_roles: SetRoles = SetRoles(member=False, closing=False)
 
     # --- required
 
@@ -549,11 +578,11 @@ class Source(ABC, Generic[R]):
 
         return attrs.evolve(plan, before=recording(plan.before), after=recording(plan.after))
 
-    def _with_retry_cause(self, plan: Plan[Any], failure: FailureRecord) -> Plan[Any]:  # noqa: ARG002 -- for overrides
+    def with_retry_cause(self, plan: Plan[Any], failure: FailureRecord) -> Plan[Any]:  # noqa: ARG002 -- for overrides
         """For the runtime: make a retry's plan store `failure` with the waiting message, if the transport can."""
         return plan
 
-    def _unpublished(self, plan: Plan[Any], delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
+    def unpublished(self, plan: Plan[Any], delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
         """For the runtime: return the plan for a dead letter that could not be published, and is left to the broker.
 
         This applies under `Link.broker_dead_letters`. By default the delivery gets the final status that a retry would,
@@ -562,16 +591,17 @@ class Source(ABC, Generic[R]):
         retry = self.decide(Retry(), delivery, policy)
         return Plan(retry.line, plan.instead, notice=retry.notice)
 
-    def _check_within(self, within: float) -> None:
-        """For `App`: raise `ValueError` if a handler cannot keep its delivery for `within` seconds."""
+    def check_within(self, within: float) -> None:
+        """For the runtime: raise `ValueError` if a handler cannot keep its delivery for `within` seconds."""
 
-    def _with_key_limit(self, job: str, limit: Limit, tables: str) -> Source[Any]:  # noqa: ARG002 -- for overrides
-        """For `App`: return a copy of this source that enforces a limit for each key, or raise `ValueError`."""
-        raise ValueError(
-            f"job {job!r} cannot have limit {limit.name!r}, which has per_key=True, because {self.broker.name} would "
-            "deliver one key's whole backlog before the next key's message; give the job a SQL broker with "
-            "Job(…, fair=True, broker=…), or remove per_key=True"
-        )
+    def review_handler(self, handler: object, limit: int, size: int) -> None:
+        """For the runtime: in `actors.admin.check`, warn if a handler's calls would fail. Does nothing by default.
+
+        Args:
+            handler: The subscription's handler.
+            limit: The maximum number of unsettled deliveries.
+            size: The number of deliveries per handler call.
+        """
 
     @property
     def place(self) -> Hashable:
@@ -621,7 +651,7 @@ class Source(ABC, Generic[R]):
 
     # --- handler transactions
 
-    def _guarded(self, handler: F) -> F:
+    def guarded(self, handler: F) -> F:
         """For the runtime: wrap a handler or middleware, so that its writes are undone unless it acknowledges."""
         return handler
 
@@ -658,6 +688,31 @@ class Source(ABC, Generic[R]):
         """Return the brokers that must be open: the source's broker, and any that stores its delayed copies."""
         return (self.broker,)
 
+    # --- limits and job sets
+
+    def with_key_limit(self, job: str, limit: Limit, tables: str) -> Source[Any]:  # noqa: ARG002 -- for overrides
+        """For the runtime: return a copy of this source that enforces a limit for each key, without I/O.
+
+        Implement this together with `QueueAdmin.keys_use`.
+
+        Args:
+            job: The name of the source's job.
+            limit: A limit with `per_key=True`.
+            tables: The name that the app's tables of limits are named after.
+
+        Raises:
+            ValueError: If this source cannot enforce the limit, which is the default.
+        """
+        raise ValueError(
+            f"job {job!r} cannot have limit {limit.name!r}, which has per_key=True, because {self.broker.name} would "
+            "deliver one key's whole backlog before the next key's message; give the job a SQL broker with "
+            "Job(…, fair=True, broker=…), or remove per_key=True"
+        )
+
+    def in_sets(self) -> InSets | None:
+        """For the runtime: return the part that this queue takes in job sets, without I/O. By default it takes none."""
+        return None
+
 
 class Publisher(ABC):
     """A sender of messages to one address. It can also serve as `Policy.dead_letter`, even on another transport.
@@ -668,16 +723,18 @@ class Publisher(ABC):
     Attributes:
         broker: The broker to publish to.
         name: The address to show in errors and logs. It never contains credentials.
+        has_headers: For the runtime: whether its messages can have headers. If not, tracing adds none.
+        checks_access: For the runtime: whether `check_access` is implemented.
+        pipelines_keys: For the runtime: whether `publish_many` may have several unconfirmed messages with the same key.
+            Set it if a failure also fails the later messages of its key, provided that their `start_publish` calls were
+            consecutive.
     """
 
     broker: Broker
     name: str
-    _pipelines_keys = False
-    """For transports: whether `publish_many` may have several unconfirmed messages with the same key.
-
-    Set it if a failure also fails the later messages of its key, provided that their `_start_publish` calls were
-    consecutive.
-    """
+    has_headers: bool = True
+    checks_access: bool = False
+    pipelines_keys: bool = False
 
     async def publish(
         self, body: bytes, headers: Mapping[str, bytes] = NO_HEADERS, *, key: str | None = None
@@ -744,16 +801,67 @@ class Publisher(ABC):
             Any of the messages may have been published, but none without the earlier ones of its key.
         """
         require_trio("publish_many()")
-        await publish_in_rounds(self._start_publish, messages, pipelines_keys=self._pipelines_keys)
+        await publish_in_rounds(self.start_publish, messages, pipelines_keys=self.pipelines_keys)
 
-    async def _start_publish(self, message: OutgoingMessage) -> Confirmation | None:
-        """For transports: send one message of `publish_many`, if possible without waiting for its confirmation.
+    async def check_access(self) -> None:  # noqa: B027 -- optional
+        """For the runtime: test the destination and the permission for `actors.admin.check`, without publishing.
 
-        Return an async function that waits for the confirmation, or None if the message is confirmed already.
-        Cancellation: the message may or may not have been published.
+        This does nothing by default. Set `checks_access` if you implement it.
+
+        Raises:
+            LinkRefused: If a publish is known to fail.
+
+        Cancellation:
+            Has no effect.
+        """
+
+    async def publish_closing(self, after: str, message: OutgoingMessage) -> None:
+        """For the runtime: publish the closing job of the set `after`, which is parked until the set has ended.
+
+        Implement this method if `Broker.job_options` has `closing`.
+
+        Cancellation:
+            The message may or may not have been published.
+        """
+        raise NotImplementedError(f"{type(self).__name__} must implement publish_closing() if its broker has job sets")
+
+    async def start_publish(self, message: OutgoingMessage) -> Confirmation | None:
+        """For the runtime: send one message of `publish_many`, if possible without waiting for its confirmation.
+
+        Args:
+            message: The message to publish.
+
+        Returns:
+            An async function that waits for the confirmation, or None if the message is confirmed already.
+
+        Cancellation:
+            The message may or may not have been published.
         """
         await self.send(message)
         return None
+
+
+class PublisherWithOptions(Protocol):
+    """How the runtime calls a job's publisher. It passes only the options that are in `Broker.job_options`.
+
+    `Publisher` does not declare these signatures, because applications must not use an option that a transport lacks.
+    """
+
+    async def publish(
+        self, body: bytes, headers: Mapping[str, bytes], *, key: str | None, **options: Any
+    ) -> str | None:
+        """Like `Publisher.publish`, with any of the options `delay`, `due`, `priority` and `member_of`.
+
+        Cancellation: the message may or may not have been published.
+        """
+        ...
+
+    async def publish_unique(self, unique_key: str, body: bytes, headers: Mapping[str, bytes], **options: Any) -> bool:
+        """Like `publish`, unless a message in the queue has this unique key. Return whether this call published it.
+
+        Cancellation: the message may or may not have been published.
+        """
+        ...
 
 
 class SchedulingPublisher(Publisher):
@@ -878,6 +986,48 @@ class Browser(ABC):
         """Raise `NotApplied` if `move` would fail after the batches rehearsed so far. Change nothing."""
 
 
+class JobBrowser(ABC):
+    """One pass over the unfinished jobs of a queue, in the order of their ids. It ends even if more keep arriving.
+
+    The methods exchange ids in the transport's own type. Cancelling one that only reads has no effect on the queue.
+
+    Attributes:
+        total: How many jobs the pass had to examine when it began.
+        passed_over: How many of them `find` has left out so far, because they do not meet the query.
+        is_exact: Whether `find` and `change` apply the whole query. If not, the caller must load and check each job.
+        blocks_writers: Whether nobody else can write during `change`, so that the caller should pause between calls.
+        incomplete: Why the pass may miss jobs, or None.
+    """
+
+    total = 0
+    passed_over = 0
+    is_exact = False
+    blocks_writers = False
+    incomplete: str | None = None
+
+    @abstractmethod
+    async def find(self, most: int) -> Sequence[Any] | None:
+        """Return the ids of the next jobs that may meet the query, or None at the end. An empty list is not the end."""
+
+    @abstractmethod
+    async def load(self, ids: Sequence[Any]) -> Mapping[Any, WaitingJob]:
+        """Read the jobs with these ids, and leave out any that have finished."""
+
+    @abstractmethod
+    async def change(
+        self, change: JobChange, ids: Sequence[Any], seen: Mapping[Any, WaitingJob], *, dry_run: bool
+    ) -> Mapping[Any, str]:
+        """Change jobs in one transaction, and return the reason for each that was left out.
+
+        `seen` has what `load` returned, if it was called. A job that differs from that by now is left out. `NotApplied`
+        means that none was changed. Cancellation: the transaction may or may not commit.
+        """
+
+    def name(self, job_id: Any) -> str:
+        """Convert one of the transport's ids to a `WaitingJob.id`."""
+        return str(job_id)
+
+
 class QueueAdmin:
     """What `actors.admin` needs from a transport. The defaults suit a queue that is read through an ordinary link.
 
@@ -889,10 +1039,14 @@ class QueueAdmin:
         idle: Seconds without a message after which a queue of unknown depth counts as empty.
         releases_to_back: Whether a released message goes behind those that were released earlier. A pass then reads on
             while `was_released` is true, to release them all in order. This is read after `read_warning`.
+        browses_jobs: Whether the queue can be read without side effects, and `browse_jobs` is implemented.
+        is_in_memory: Whether the queue exists only in this process, so that no command can reach it.
     """
 
     idle = 3.0
     releases_to_back = False
+    browses_jobs = False
+    is_in_memory = False
 
     def __init__(self, queue: Source[Any] | Publisher) -> None:
         self.queue = queue
@@ -912,6 +1066,9 @@ class QueueAdmin:
         Return True, the default, if a link that never receives has no side effects. Otherwise do its checks here.
         """
         return True
+
+    async def check_uncounted(self, subscription: str) -> None:
+        """Warn if a permission is missing that a retry needs in order to use no attempt. Does nothing by default."""
 
     async def dead_letters(self, policy: Policy) -> QueueAdmin:
         """Find where this queue's dead letters are kept. Raises `ValueError` if that is unknown."""
@@ -1005,6 +1162,20 @@ class QueueAdmin:
         headers = {name: value for name, value in publishable(delivery.headers).items() if not self.clears(name)}
         return OutgoingMessage(delivery.body, {**headers, **added}, delivery.key, durable=True)
 
+    # --- waiting jobs, limits and job sets
+
+    async def browse_jobs(self, query: JobQuery, change: JobChange | None) -> JobBrowser:
+        """Start a pass over the waiting jobs. Raises `ValueError` if the query or the change cannot apply to them."""
+        raise NotImplementedError(f"{type(self).__name__} must implement browse_jobs() if it sets browses_jobs=True")
+
+    async def keys_use(self, limit: Limit) -> KeysUse:
+        """Return what the keys are using of `limit`, which `Source.with_key_limit` has given to this queue."""
+        raise NotImplementedError(f"{type(self).__name__} must implement keys_use() if its source has a key limit")
+
+    async def browser_of_members(self, name: str) -> Browser | None:  # noqa: ARG002 -- for overrides
+        """Like `browser`, but the result may leave out all messages except the members of the job set `name`."""
+        return await self.browser()
+
 
 @attrs.frozen
 class JobQueue:
@@ -1021,6 +1192,36 @@ class JobQueue:
     publisher: Publisher
     dead_letter: str | Publisher
     record_failure: bool = True
+
+
+@runtime_checkable
+class JobTable(Protocol):
+    """What the runtime reads of a job's `table=`, such as a `links.sql.Table`, before the job has a broker."""
+
+    @property
+    def name(self) -> str:
+        """The table's name."""
+        ...
+
+    @property
+    def group(self) -> str | None:
+        """The column that says which queue a row is in, if several queues share the table."""
+        ...
+
+    @property
+    def headers(self) -> str | None:
+        """The column for the headers, if messages can have any."""
+        ...
+
+    @property
+    def member_of(self) -> str | None:
+        """The column for a message's job set, if messages can be members."""
+        ...
+
+    @property
+    def closing(self) -> bool:
+        """Whether each message closes a job set."""
+        ...
 
 
 @attrs.frozen
@@ -1155,6 +1356,20 @@ class Broker(ABC):
         """
         return ()
 
+    async def already_created(self, wanted: Sequence[Creation]) -> Sequence[Creation]:  # noqa: ARG002 -- for overrides
+        """For the runtime: find out which creations can be skipped, if that is quicker than to run each of them.
+
+        Args:
+            wanted: Results of `creations`.
+
+        Returns:
+            Those that are known to exist. By default, none.
+
+        Cancellation:
+            Has no effect.
+        """
+        return ()
+
     @asynccontextmanager
     async def connect(self, close_timeout: Duration = 5.0) -> AsyncGenerator[None, None]:
         """Connect for the duration of an `async with` block, without reconnecting.
@@ -1228,6 +1443,16 @@ class Broker(ABC):
         """Whether the broker is open. An open broker may be temporarily disconnected."""
         return self._shared_connection.is_open
 
+    @property
+    def shared_connection(self) -> SharedConnection:
+        """For the runtime: the record of who uses the connection, through which they open, reconnect and close it."""
+        return self._shared_connection
+
+    @property
+    def opened_in_run(self) -> trio.lowlevel.TrioToken | None:
+        """For the runtime: the token of the `trio.run` that has the broker open, or None if it is not open."""
+        return self._opened_in_run if self.is_open else None
+
     async def until_up(self, after: int = 0) -> None:
         """Wait until the broker is connected. If it already is, return without a checkpoint.
 
@@ -1269,13 +1494,197 @@ class Broker(ABC):
                 "from several threads, call it with asyncio.run instead of trio.run"
             )
 
-    def _has_same_queues(self, other: Broker) -> bool:
-        """Return whether another broker certainly reaches the same queues, so that a test must replace both."""
+    # --- tests of an app
+
+    def has_same_queues(self, other: Broker) -> bool:
+        """For the runtime: return whether another broker certainly reaches these queues, so a test replaces both."""
         return other is self
 
-    def _adopt(self, queue: object) -> Source[Any] | Publisher | None:  # noqa: ARG002 -- for overrides
-        """Return this broker's equivalent of another broker's source or publisher, or None if that is unclear."""
+    def adopt(self, queue: object) -> Source[Any] | Publisher | PauseTable | None:  # noqa: ARG002 -- for overrides
+        """For the runtime: move a source, publisher or table of pauses here from a broker that a test has replaced.
+
+        Returns:
+            This broker's equivalent, or None if that is unclear, which is the default.
+        """
+        return None
+
+    def queues_for_test(self) -> TestedQueues | None:
+        """For the runtime: return a new view of the queues for `App.testing`, or None if delays cannot be skipped."""
+        return None
+
+    # --- limits and job sets
+
+    def limit_store(self, name: str) -> LimitStore | None:  # noqa: ARG002 -- for overrides
+        """For the runtime: return the store of limits that has this name, or None if limits cannot be stored here."""
+        return None
+
+    def set_store(self) -> SetStore | None:
+        """For the runtime: return the job sets of the queues that `job_queue` chooses, or None if there are no sets."""
         return None
 
     def _become(self, state: ConnectionState) -> None:
         self._shared_connection.become(state)
+
+
+class LimitStore(ABC):
+    """Keeps the state of the limits without keys. `settlement.shares` decides how it changes.
+
+    The async methods raise `LinkRefused` if the store is unusable, and another `LinkError` if it is unavailable.
+
+    Attributes:
+        broker: The broker through which it is reached.
+        name: The name that its tables are named after.
+        spacing: The least seconds between two renewals of a limit by one process.
+    """
+
+    broker: Broker
+    name: str
+    spacing: float
+
+    @abstractmethod
+    async def check(self) -> None:
+        """Raise `LinkRefused` if limits cannot be stored. The broker must be open. Cancellation: no effect."""
+
+    @abstractmethod
+    async def tidy(self) -> None:
+        """Forget the limits whose state no longer matters. The broker must be open. Cancellation: some may remain."""
+
+    @abstractmethod
+    async def renew(self, limit: Limit, request: Request) -> Renewal:
+        """Apply one process's request to a limit, atomically. The broker must be open, and is waited for.
+
+        Cancellation:
+            The request may be applied nevertheless, even after a later one.
+        """
+
+    @abstractmethod
+    async def use(self) -> dict[str, LimitUse]:
+        """Return how full each limit is, by name. One that is not listed is unused. No worker needs to be running.
+
+        Cancellation:
+            Has no effect.
+        """
+
+
+class LimitTables(ABC):
+    """The tables in which workers keep their limits, which `actors.App` takes as `limits=`."""
+
+    @property
+    @abstractmethod
+    def store(self) -> LimitStore:
+        """For the runtime: the store that keeps the limits in these tables."""
+
+
+class SetStore(ABC):
+    """The job sets of one database, in all its queues, including those that this process knows nothing of.
+
+    The methods run under trio, while the broker is open. They raise `LinkRefused` if a table is unusable, and another
+    `LinkError` if the database fails.
+
+    Attributes:
+        broker: The broker through which the queues are reached.
+        wakes_itself: Whether closing jobs become due without any call of `wake`.
+        wakes_at_once: If `wake` finds at least this many, it may have left some for the next call.
+    """
+
+    broker: Broker
+    wakes_itself = False
+    wakes_at_once: float = math.inf
+
+    @abstractmethod
+    async def may_close(self, source: Source[Any], deliveries: Sequence[Delivery[Any]]) -> bool:
+        """Return whether all these closing jobs are still in their queue, and none of their sets has a member left.
+
+        The answer is true of one moment, for all queues together. Cancellation: no effect.
+        """
+
+    @abstractmethod
+    async def wake(self, names: Collection[str] | None) -> int:
+        """Make the parked closing jobs of those sets due that have ended. None stands for all sets.
+
+        Return how many it has found, including any that another process is waking.
+
+        Cancellation: they may have been woken.
+        """
+
+    @abstractmethod
+    async def progress(self, name: str) -> SetProgress:
+        """Count the members of a set, at one moment. Cancellation: no effect."""
+
+    @abstractmethod
+    async def delete_some(self, names: Collection[str]) -> Deletion:
+        """Delete the closing jobs of some sets and many of their members, even running ones, in one transaction.
+
+        Cancellation: the transaction may or may not commit.
+        """
+
+
+class InSets(NamedTuple):
+    """The part that a queue takes in job sets.
+
+    Attributes:
+        store: The sets.
+        roles: What its messages can be in them.
+    """
+
+    store: SetStore
+    roles: SetRoles
+
+
+class PauseTable(ABC):
+    """A table of the jobs that are paused in every worker, which `actors.App` takes as `pauses=`.
+
+    Attributes:
+        broker: The broker through which it is reached.
+        name: The table's name.
+    """
+
+    broker: Broker
+    name: str
+
+    @abstractmethod
+    async def paused(self) -> Mapping[str, datetime | None]:
+        """Return when each paused job was paused. Cancellation: no effect."""
+
+    @abstractmethod
+    async def pause(self, job: str) -> bool:
+        """Pause a job, and return whether that is a change. Cancellation: it may have been paused."""
+
+    @abstractmethod
+    async def resume(self, job: str) -> bool:
+        """Resume a job, and return whether that is a change. Cancellation: it may have been resumed."""
+
+
+class TestedQueues(ABC):
+    """What one run of `App.testing` needs from its broker, beyond the operator's tools.
+
+    The async methods need the broker to be open, except for `read`. Cancelling one that only reads has no effect.
+    """
+
+    @abstractmethod
+    def polled_often(self, source: Source[Any]) -> Source[Any]:
+        """Return a source like this one that soon notices messages which nothing announces. This does no I/O."""
+
+    @abstractmethod
+    def received(self, source: Source[Any], deliveries: Sequence[Delivery[Any]]) -> None:
+        """Note that these messages have been delivered, so that they may get new delays."""
+
+    @abstractmethod
+    async def next_delay(self, sources: Sequence[Source[Any]]) -> float | None:
+        """Return the seconds of virtual time until the first delay in these queues ends, or None if there is none."""
+
+    @abstractmethod
+    async def skip_delay(self, sources: Sequence[Source[Any]]) -> None:
+        """Advance virtual time to the end of the delay that `next_delay` has found. Cancellation: it may have ended."""
+
+    @abstractmethod
+    async def has_work(self, source: Source[Any], held: int) -> bool:
+        """Return whether more than `held` messages of a queue are claimed, or could be claimed now."""
+
+    @abstractmethod
+    async def read(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
+        """Return the bodies of a queue's ready and then its delayed messages, or with a policy its dead letters."""
+
+    @abstractmethod
+    def read_blocking(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
+        """Do what `read` does, from any thread, even while that blocks the broker's event loop."""

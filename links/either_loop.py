@@ -56,7 +56,7 @@ class _SharedRun:
 
     def has_open(self, broker: Broker) -> bool:
         """Return whether a broker is open in this run."""
-        return self._token is not None and _run_of(broker) is self._token
+        return self._token is not None and broker.opened_in_run is self._token
 
     @contextmanager
     def kept_running(self) -> Generator[trio.lowlevel.TrioToken, None, None]:
@@ -103,13 +103,6 @@ class _SharedRun:
 SHARED_RUN: Final = _SharedRun()
 
 
-def _run_of(broker: Broker | None) -> trio.lowlevel.TrioToken | None:
-    """Return the token of the `trio.run` that has a broker open, or None if the broker is closed."""
-    if broker is None or not broker.is_open:
-        return None
-    return broker._opened_in_run  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-
-
 async def call_under_trio(broker: Broker | None, function: Callable[[], Awaitable[R]]) -> R:
     """Await a trio function that uses `broker`, from trio or from asyncio.
 
@@ -144,7 +137,7 @@ def _call_from_thread(broker: Broker | None, function: Callable[[], Awaitable[R]
             token.run_sync_soon(scope.cancel)
 
     with SHARED_RUN.kept_running() as shared:
-        token = _run_of(broker) or shared
+        token = (None if broker is None else broker.opened_in_run) or shared
         future.add_done_callback(cancel)
         try:
             if token is not shared:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final, Generic, TypeVar, overload
 
-from links.abc import Broker, Source
+from links.abc import Broker, JobTable, Source
 from links.typed_json import encoder_for, from_json
 from settlement.sets import SetRoles
 
@@ -221,7 +221,9 @@ def set_roles(job: Job[Any]) -> SetRoles:
 
 
 def _roles_of(options: dict[str, Any], source: Source[Any] | None) -> SetRoles:
-    table = options.get("table") or getattr(source, "table", None)
-    member = "member" in options or getattr(table, "member_of", None) is not None
-    closing = "closing" in options or getattr(table, "closing", False) is True
-    return SetRoles(member, closing)
+    if source is not None:
+        return source.set_roles
+    table = options.get("table")
+    if isinstance(table, JobTable):  # The broker refuses any other table.
+        return SetRoles(table.member_of is not None, table.closing)
+    return SetRoles("member" in options, "closing" in options)

@@ -9,7 +9,10 @@ A worker checks the set again before each call of the handler, and parks the job
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final, NamedTuple
+
+import attrs
 
 from settlement.delivery import check_set_name
 from settlement.outcomes import PARKED
@@ -31,6 +34,33 @@ class SetRoles(NamedTuple):
 
     member: bool = False
     closing: bool = False
+
+
+@attrs.frozen
+class SetProgress:
+    """How far a job set has come. Members that have succeeded leave no trace, so they are not counted.
+
+    Attributes:
+        waiting: The number of members that have not ended: those that are ready, delayed, being retried or running.
+        failed: The number of members that are dead letters.
+    """
+
+    waiting: int
+    failed: int
+
+
+class Deletion(NamedTuple):
+    """The result of one step of cancelling sets.
+
+    Attributes:
+        deleted: The number of jobs that it has deleted.
+        nested: The sets whose closing jobs were among the deleted members.
+        is_complete: Whether no job of these sets, or of the `nested` ones, is left.
+    """
+
+    deleted: int
+    nested: Collection[str]
+    is_complete: bool
 
 
 def check_publish(

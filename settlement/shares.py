@@ -181,6 +181,20 @@ class Answer(NamedTuple):
     is_contested: bool
 
 
+class Renewal(NamedTuple):
+    """The result of a renewal. The store has read its clock and the limit's state between two times on trio's clock.
+
+    Attributes:
+        answer: The shares.
+        asked_at: A time before that reading.
+        read_at: A time after it.
+    """
+
+    answer: Answer
+    asked_at: float
+    read_at: float
+
+
 class LimitUse(NamedTuple):
     """How full a limit is.
 

@@ -14,8 +14,8 @@ from tests.support.source_code import PATHS, for_each, imports_and_docstrings, n
 pytestmark = pytest.mark.slow
 
 BASE = {"trio", "attrs", "settlement", "links.errors", "links.base"}
-SHARED = BASE | {"links.abc", "links.job", "links.runtime", "links.either_loop", "links.typed_json", "links.waiting"}
-SHARED |= {"links.key_use", "links.limit_store", "links.set_store"}
+SHARED = BASE | {"links.abc", "links.job", "links.runtime", "links.either_loop", "links.typed_json"}
+SHARED |= {"links.local_limits"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "settlement": {"attrs"},
     "actors.app.app": SHARED | {"actors", "links.memory.MemoryBroker"},
@@ -31,12 +31,9 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "links.due_times": {"settlement", "links.abc"},
     "links.either_loop": BASE | {"links.abc"},
     "links.job": {"settlement", "links.typed_json", "links.abc", "links.sql.tables.jobs.place_of"},
-    "links.runtime": SHARED,
+    "links.local_limits": {"trio", "settlement", "links.abc"},
+    "links.runtime": {"links.abc"},
     "links.typed_json": {"links.base.extras", "msgspec"},
-    "links.key_use": {"settlement"},
-    "links.limit_store": {"trio", "settlement", "links.abc"},
-    "links.set_store": {"attrs", "settlement", "links.abc"},
-    "links.waiting": {"attrs", "settlement"},
     "links.memory": SHARED,
     "links.sql": SHARED | {"psycopg", "pymysql"},
     "links.amqp": SHARED | {"links.due_times", "cproton", "proton"},
@@ -179,6 +176,31 @@ def test_one_function_of_the_runtime_asks_a_source_for_a_plan() -> None:
         for _ in re.findall(r"source\.decide\b", path.read_text())
     ]
     assert sorted(callers) == ["actors.admin.link_browser", "actors.delivery.outcomes"]
+
+
+TRANSPORT_OBJECT = re.compile(r"(^|[._])(source|broker|link|publisher|admin|queue|store|tables?|target|to)$")
+"""Matches the expressions by which the runtime names the objects of a transport."""
+
+
+@for_each(
+    [path for path in PATHS if within(name_of(path), "actors") or name_of(path) in {"links.job", "links.runtime"}]
+)
+def test_the_runtime_neither_probes_a_transport_nor_reads_its_private_members(path: Path) -> None:
+    """The author of a transport reads only `links.abc`, and mypy checks that the other members are declared there."""
+    found: list[str] = []
+    for node in ast.walk(ast.parse(path.read_text())):
+        match node:
+            case ast.Call(ast.Name("getattr" | "hasattr"), [owner, *_]):
+                pass
+            case ast.Call(ast.Name("cast"), [ast.Constant("Any"), owner]):
+                pass
+            case ast.Attribute(owner, member) if re.match("_[a-z]", member):
+                pass
+            case _:
+                continue
+        if TRANSPORT_OBJECT.search(ast.unparse(owner)):
+            found.append(ast.unparse(node))
+    assert not found
 
 
 DRIVERS = {"links.sql.sqlite": "sqlite3", "links.sql.postgres": "psycopg", "links.sql.mysql": "pymysql"}

@@ -7,8 +7,8 @@ from actors.admin.jobs import Jobs
 from actors.admin.passes import Report
 from actors.admin.queues import depth
 from actors.admin.selection import DeadMessage, Filter
-from links.set_store import SetProgress
-from links.waiting import WaitingJob
+from settlement.sets import SetProgress
+from settlement.waiting import WaitingJob
 
 __all__ = [
     "DeadLetters",

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
-from typing import Final, Literal, Protocol, runtime_checkable
+from typing import Final, Literal
 
 import attrs
 
@@ -18,8 +18,9 @@ from actors.schedules.scheduler import RunningSchedule, Scheduler, schedulers_of
 from actors.schedules.ticks import tick_queues, waiting_ticks
 from actors.subscription import AnySubscription, BatchSubscription, in_flight_limit
 from links.abc import Broker, Publisher, SchedulingPublisher, Source, log
+from links.either_loop import call_under_trio
 from links.errors import LinkBroken, LinkError, LinkRefused
-from links.runtime import CHECKING, call_under_trio, resources_of, using
+from links.runtime import CHECKING, resources_of
 from settlement.groups import leaves
 from settlement.outcomes import RetryAfter
 
@@ -55,27 +56,6 @@ def _handle(record: logging.LogRecord) -> None:
         return
     for receive in _receivers:
         receive(record.getMessage())
-
-
-@runtime_checkable
-class _ChecksAccess(Protocol):
-    """A publisher that can test its destination and its permission without publishing."""
-
-    async def check_access(self) -> None: ...
-
-
-@runtime_checkable
-class _ChecksUncounted(Protocol):
-    """A `QueueAdmin` whose source needs a further permission to retry a message without using an attempt."""
-
-    async def check_uncounted(self, subscription: str) -> None: ...
-
-
-@runtime_checkable
-class _ReviewsHandlers(Protocol):
-    """A source that can warn of a handler whose calls would fail with the subscription's settings."""
-
-    def review_handler(self, handler: object, limit: int, size: int) -> None: ...
 
 
 @attrs.frozen
@@ -195,7 +175,7 @@ def _scheduler_checks(schedules: Sequence[Schedule]) -> list[ExtraCheck]:
 
 async def _run_connected(broker: Broker, check: Callable[[], Awaitable[object]], stack: AsyncExitStack) -> None:
     """Open a broker until `stack` is closed, and run one check on it with a time limit."""
-    await stack.enter_async_context(using(broker, CLOSE_TIMEOUT, responding(broker)))
+    await stack.enter_async_context(broker.shared_connection.visit(CLOSE_TIMEOUT, responding(broker)))
     with responding(broker):
         await check()
 
@@ -232,9 +212,7 @@ def _review_policy(subscription: AnySubscription) -> None:
 
 
 def _review_handler(subscription: AnySubscription) -> None:
-    source = subscription.source
-    if isinstance(source, _ReviewsHandlers):
-        source.review_handler(subscription.handler, in_flight_limit(subscription), _batch_size(subscription))
+    subscription.source.review_handler(subscription.handler, in_flight_limit(subscription), _batch_size(subscription))
 
 
 def _batch_size(subscription: AnySubscription) -> int:
@@ -260,7 +238,7 @@ async def _start(subscription: AnySubscription, stack: AsyncExitStack) -> bool:
     admin = source.broker.admin(source)
     await stack.enter_async_context(reaching(source, policy.dead_letter))
     can_attach = await admin.inspect(name, policy)
-    if isinstance(admin, _ChecksUncounted) and _retries_uncounted(subscription):
+    if _retries_uncounted(subscription):
         await admin.check_uncounted(name)
     if not can_attach:
         return False
@@ -277,7 +255,7 @@ async def _check_dead_letters(subscription: AnySubscription, *, attached: bool) 
     source = subscription.source
     policy = subscription.policy
     to = policy.dead_letter
-    if isinstance(to, Publisher) and isinstance(to, _ChecksAccess):
+    if isinstance(to, Publisher) and to.checks_access:
         await check_access(to, "publish dead letters to")
     elif attached and not isinstance(to, str):
         # If the broker moves them, the runtime needs no permission on their queue, and asking about it may fail.
@@ -302,8 +280,6 @@ async def _check_store(subscription: AnySubscription, stack: AsyncExitStack) -> 
 
 async def check_access(publisher: Publisher, purpose: str) -> None:
     """Internal. Raise `LinkRefused` if a publisher is known to be unusable. Cancellation: nothing is published."""
-    if not isinstance(publisher, _ChecksAccess):
-        return
     try:
         with responding(publisher.broker):
             await publisher.check_access()

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from actors.admission.pauses import PauseTable
 from actors.schedules.schedule import Schedule
 from actors.subscription import AnySubscription, limiting_of
-from links.abc import Creation, Publisher, log
+from links.abc import Creation, PauseTable, Publisher, log
+from links.base.replacing import check_not_replaced
 from links.errors import LinkBroken, LinkRefused
-from links.runtime import Resource, check_not_replaced, resources_of
+from links.runtime import Resource, resources_of
 
 
 def creations_of(
@@ -77,7 +77,6 @@ async def _without_existing(wanted: Sequence[Creation]) -> list[Creation]:
     brokers = {id(each.broker): each.broker for each in wanted}  # Another transport's objects need not be hashable.
     existing: set[int] = set()
     for broker in brokers.values():
-        if already_created := getattr(broker, "_already_created", None):
-            found = await already_created([each for each in wanted if each.broker is broker])
-            existing.update(map(id, found))
+        found = await broker.already_created([each for each in wanted if each.broker is broker])
+        existing.update(map(id, found))
     return [each for each in wanted if id(each) not in existing]

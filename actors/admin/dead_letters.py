@@ -14,8 +14,7 @@ from actors.admin.queues import reaching, responding
 from actors.admin.selection import DeadMessage, Filter, check_can_be_member, checked_filter
 from actors.subscription import AnySubscription, in_flight_limit
 from links.abc import Broker, QueueAdmin, Source, log, log_fields
-from links.runtime import on_either_loop
-from links.waiting import HasWaitingJobs
+from links.either_loop import on_either_loop
 from settlement.outcomes import Duration, seconds
 from settlement.policy import positive
 
@@ -40,7 +39,7 @@ def _broker_of(dead_letters: DeadLetters) -> Broker:
 async def are_read_in_place(dead_letters: DeadLetters) -> bool:
     """Internal. Return whether the dead letters can be read without side effects, as in a table."""
     async with dead_letters._located() as (dead, _):  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-        return isinstance(dead, HasWaitingJobs)
+        return dead.browses_jobs
 
 
 class DeadLetters:

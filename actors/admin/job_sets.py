@@ -9,11 +9,12 @@ from typing import Final
 import trio
 
 from actors.admin.queues import CLOSE_TIMEOUT, responding
-from links.abc import Broker
+from links.abc import Broker, SetStore
+from links.base.replacing import check_not_replaced
+from links.either_loop import on_either_loop
 from links.errors import OperationFailed
-from links.runtime import check_not_replaced, on_either_loop, using
-from links.set_store import SetProgress, SetStore
 from settlement.delivery import check_set_name
+from settlement.sets import SetProgress
 
 _MOST_STEPS: Final = 10_000
 """The most transactions of one `cancel`. Each deletes up to a thousand members from each table."""
@@ -46,7 +47,7 @@ class JobSet:
         broker = self._store.broker
         check_not_replaced(broker)
         await trio.lowlevel.checkpoint()
-        async with using(broker, CLOSE_TIMEOUT, responding(broker)):
+        async with broker.shared_connection.visit(CLOSE_TIMEOUT, responding(broker)):
             yield
 
     @on_either_loop(_broker_of)

@@ -21,9 +21,9 @@ from actors.admin.selection import (
     query_of,
 )
 from actors.subscription import AnySubscription
-from links.abc import Broker, log, log_fields
-from links.runtime import on_either_loop
-from links.waiting import HasWaitingJobs, JobBrowser, JobChange, WaitingJob
+from links.abc import Broker, JobBrowser, QueueAdmin, log, log_fields
+from links.either_loop import on_either_loop
+from settlement.waiting import JobChange, WaitingJob
 
 _JOBS_AT_ONCE: Final = 200
 """The most jobs in a batch whose bodies are read into memory."""
@@ -195,11 +195,11 @@ class Jobs:
         return current.report
 
 
-def _admin_of(subscription: AnySubscription) -> HasWaitingJobs:
+def _admin_of(subscription: AnySubscription) -> QueueAdmin:
     """Return what reads a subscription's waiting jobs, or raise `ValueError` if its broker cannot. This does no I/O."""
     source = subscription.source
     admin = source.broker.admin(source)
-    if not isinstance(admin, HasWaitingJobs):
+    if not admin.browses_jobs:
         raise ValueError(
             f"{subscription.name!r} is on {source.broker.name}, whose waiting messages cannot be read without "
             "delivering them; nothing was changed. Use the broker's own tools, such as RabbitMQ's management page, "

@@ -18,14 +18,25 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final, Protocol, runtime_checkable
+from typing import Any, Final
 
 import trio
 
 from actors.admin.queues import CLOSE_TIMEOUT, responding
-from links.abc import Browser, Depth, Link, QueueAdmin, Received, Settlement, SettlementMode, Source, in_background, log
+from links.abc import (
+    READING_POLICY,
+    Browser,
+    Depth,
+    Link,
+    QueueAdmin,
+    Received,
+    Settlement,
+    SettlementMode,
+    Source,
+    in_background,
+    log,
+)
 from links.errors import LinkBroken, LinkError, OperationFailed
-from links.runtime import READING_POLICY
 from settlement.outcomes import Ack
 
 BATCH: Final = 100
@@ -41,13 +52,6 @@ _IN_TRANSIT: Final = 0.05
 """Seconds to wait for a message that the link may have fetched ahead, but that the broker had not counted."""
 
 
-@runtime_checkable
-class _FindsMembers(Protocol):
-    """A `QueueAdmin` that can browse the members of a job set without reading its other messages."""
-
-    async def browser_of_members(self, name: str) -> Browser: ...
-
-
 @asynccontextmanager
 async def browsing(
     admin: QueueAdmin, max_held: int, idle: float, member_of: str | None
@@ -58,10 +62,8 @@ async def browsing(
         Releases what is held. Reading on to keep the order, releasing and detaching are each shielded for up to
         `CLOSE_TIMEOUT`.
     """
-    if member_of is not None and isinstance(admin, _FindsMembers):
-        yield await admin.browser_of_members(member_of)
-        return
-    if (own := await admin.browser()) is not None:
+    own = await (admin.browser() if member_of is None else admin.browser_of_members(member_of))
+    if own is not None:
         yield own
         return
     source = admin.queue

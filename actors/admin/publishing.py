@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from enum import Enum
-from typing import Any, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
 import attrs
 import trio
 
 from actors.admin.passes import Report, time_to_finish
 from actors.admin.queues import reaching, responding
-from links.abc import Publisher, in_background
+from links.abc import Publisher, PublisherWithOptions, in_background
 from links.errors import LinkBroken, LinkError, NotConnected, PublishNotAccepted
 from settlement.delivery import OutgoingMessage
 
@@ -162,17 +162,15 @@ class Publication:
             messages = [attrs.evolve(template, body=line.body, headers=headers) for line in lines]
             if self.after is not None:
                 [message] = messages
-                # Only the publishers of brokers that have job sets have this method.
-                await cast("Any", self.publisher).publish_closing(self.after, message)
+                await self.publisher.publish_closing(self.after, message)
                 return True
             if self.unique_key is not None:
                 [message] = messages
-                # Only the publishers of brokers that have unique keys have this method.
-                publish_unique = cast("Any", self.publisher).publish_unique
+                publisher = cast("PublisherWithOptions", self.publisher)
                 options = {"key": message.key, "delay": message.deliver_after, "priority": message.priority}
                 if message.member_of is not None:
                     options["member_of"] = message.member_of
-                return cast("bool", await publish_unique(self.unique_key, message.body, headers, **options))
+                return await publisher.publish_unique(self.unique_key, message.body, headers, **options)
             if len(messages) == 1:
                 await self.publisher.send(messages[0])
             else:

@@ -10,8 +10,8 @@ from typing import Any, Final
 import trio
 
 from links.abc import Broker, Depth, Publisher, Source, require_trio
+from links.either_loop import call_under_trio
 from links.errors import LinkBroken
-from links.runtime import call_under_trio, using
 
 CLOSE_TIMEOUT: Final = 30.0
 """The seconds that an operator's call allows for closing. That is enough to release all messages that it holds."""
@@ -29,7 +29,7 @@ async def reaching(*queues: object) -> AsyncGenerator[None, None]:
     await trio.lowlevel.checkpoint()
     async with AsyncExitStack() as stack:
         for broker in dict.fromkeys(queue.broker for queue in queues if isinstance(queue, Source | Publisher)):
-            await stack.enter_async_context(using(broker, CLOSE_TIMEOUT, responding(broker)))
+            await stack.enter_async_context(broker.shared_connection.visit(CLOSE_TIMEOUT, responding(broker)))
         yield
 
 

@@ -12,10 +12,9 @@ import attrs
 
 from actors.schedules.schedule import ticks_by_name
 from actors.subscription import AnySubscription
-from links.set_store import in_sets
-from links.waiting import EARLIEST_REAL_TIME, JOB_STATES, JobQuery, JobState, WaitingJob
 from settlement.delivery import NO_HEADERS, check_set_name
 from settlement.failures import FailureRecord
+from settlement.waiting import EARLIEST_REAL_TIME, JOB_STATES, JobQuery, JobState, WaitingJob
 
 T = TypeVar("T")
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
@@ -209,7 +208,7 @@ def checked_filter(select: Filter, *, for_change: bool) -> Filter:
 
 def has_members(subscription: AnySubscription) -> bool:
     """Return whether a subscription's messages can be members of job sets."""
-    part = in_sets(subscription.source)
+    part = subscription.source.in_sets()
     return part is not None and part.roles.member
 
 

@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Collection, Mapping
-from datetime import datetime
-from typing import Final, Protocol, runtime_checkable
+from typing import Final
 
 import trio
 
 from actors.errors import LinkGaveUp
 from actors.reporting.recorder import LedgerRecorder
 from actors.supervision.startup import StartUp
-from links.abc import Broker, log, log_fields
+from links.abc import PauseTable, log, log_fields
 from links.base.background import if_slow
 from links.errors import LinkError, LinkRefused
 
@@ -28,29 +27,6 @@ SLOW: Final = 3.0
 Together with `INTERVAL`, a worker either follows a pause or is degraded within five seconds.
 """
 _OPERATION: Final = "reading the pauses"
-
-
-@runtime_checkable
-class PauseTable(Protocol):
-    """The table of paused jobs that `SqlBroker.pauses` returns.
-
-    See `links.sql.Pauses`, which the runtime may not import.
-    """
-
-    broker: Broker
-    name: str
-
-    async def paused(self) -> Mapping[str, datetime | None]:
-        """Return when each paused job was paused. Cancellation: no effect."""
-        ...
-
-    async def pause(self, job: str) -> bool:
-        """Pause a job, and return whether that is a change. Cancellation: it may have been paused."""
-        ...
-
-    async def resume(self, job: str) -> bool:
-        """Resume a job, and return whether that is a change. Cancellation: it may have been resumed."""
-        ...
 
 
 class PauseFollower:

@@ -25,13 +25,11 @@ import trio
 
 from actors.admission.limits import Admission
 from actors.admission.share import FRESH, Share
-from links.abc import ConnectionState, log
+from links.abc import ConnectionState, LimitStore, log
 from links.base.background import if_slow
 from links.errors import LinkError
-from links.limit_store import LimitStore, Renewal
-from links.runtime import connection_of
 from settlement.limits import Limit
-from settlement.shares import EXPIRY, TICK, Grant, Request, holder_name
+from settlement.shares import EXPIRY, TICK, Grant, Renewal, Request, holder_name
 from settlement.spacing import AnswerTimes
 
 SLOW: Final = 2.0
@@ -121,7 +119,7 @@ class ShareKeeper:
         """Give back the shares within `timeout` seconds, and end `run`. Call this after the last handler has ended."""
         self._is_finishing = True
         self._wait.cancel()
-        is_connected = connection_of(self.store.broker).state is ConnectionState.UP
+        is_connected = self.store.broker.state is ConnectionState.UP
         self._scope.deadline = trio.current_time() + (timeout if is_connected else 0.0)
 
     async def run(self) -> None:

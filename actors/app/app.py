@@ -19,7 +19,6 @@ from datetime import datetime, tzinfo
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar, Unpack, cast, overload
 
-from actors.admission.pauses import PauseTable
 from actors.app.building import (
     DeclaredHandler,
     DeclaredSchedule,
@@ -45,11 +44,11 @@ from actors.reporting.job_output import JobOutput
 from actors.runtime import Instrument, Runtime, follow_pauses, leave_out, unconsumed
 from actors.schedules.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, Middleware, Subscription
-from links.abc import Broker, Publisher
+from links.abc import Broker, LimitTables, PauseTable, Publisher, PublisherWithOptions
+from links.either_loop import call_under_trio, current_loop
 from links.errors import NotConnected
 from links.job import Job, set_roles
-from links.limit_store import LimitTables
-from links.runtime import call_under_trio, current_loop, resources_of, store_behind
+from links.runtime import resources_of
 from settlement.breaker import Breaker
 from settlement.callables import sync_call_problem
 from settlement.delivery import NO_HEADERS, Delivery, Destination, OutgoingMessage
@@ -160,7 +159,7 @@ class App(Generic[S]):
         self._on_dead_letter = on_dead_letter
         self._loop: Loop = loop
         self._pauses = pauses
-        self._limit_store = None if limits is None else store_behind(limits)
+        self._limit_store = None if limits is None else limits.store
         self._options: dict[str, Any] = {**options}
         # Every run reads these options, so an iterator would be used up by the first.
         for name in ("observers", "instruments"):
@@ -562,9 +561,11 @@ class App(Generic[S]):
                 if after is not None:
                     await publisher.publish_closing(after, OutgoingMessage(body, sent, key, **options))
                     return True
-                if options.pop("unique_key", None) is not None:
-                    return cast("bool", await publisher.publish_unique(unique_key, body, sent, key=key, **options))
-                message_id = await publisher.publish(body, sent, key=key, **options)
+                with_options = cast("PublisherWithOptions", publisher)
+                if unique_key is not None:
+                    del options["unique_key"]
+                    return await with_options.publish_unique(unique_key, body, sent, key=key, **options)
+                message_id = await with_options.publish(body, sent, key=key, **options)
                 self._describe_sending(message_id=message_id)
                 return True
 
@@ -620,7 +621,7 @@ class App(Generic[S]):
 
         return _publication("publish_many", job, partial(service.call, send))
 
-    def _publisher(self, job: Job[Any], options: list[str]) -> tuple[Service, Any]:
+    def _publisher(self, job: Job[Any], options: list[str]) -> tuple[Service, Publisher]:
         """Return the open service and a job's publisher, or raise why the job cannot be published with `options`."""
         _check_is_job(job)
         if self._open is None:

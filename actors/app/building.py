@@ -16,10 +16,9 @@ from actors.app.placement import Placement, check_options
 from actors.app.signatures import HandlerOptions
 from actors.schedules.schedule import Schedule
 from actors.subscription import NO_LIMITS, AnySubscription, BatchSubscription, Limiting, OfJob, Subscription
-from links.abc import Broker, SchedulingPublisher
+from links.abc import DEFAULT_LIMITS, Broker, LimitStore, SchedulingPublisher
 from links.job import Job, set_roles
-from links.limit_store import LimitStore
-from links.runtime import DEFAULT_LIMITS, check_within, resources_of, with_key_limit, with_resources
+from links.runtime import resources_of, with_resources
 from settlement.backoff import Backoff
 from settlement.limits import Limit
 from settlement.outcomes import seconds
@@ -107,7 +106,7 @@ class DeclaredHandler:
         limiting = placed_limits(job.name, self.limits, self.store, source.broker, placement)
         for limit in limiting.enforced:
             if limit.per_key:
-                source = with_key_limit(source, job.name, limit, tables)
+                source = source.with_key_limit(job.name, limit, tables)
 
         if self.on_dead_letter is not None:
             options["on_dead_letter"] = adapted(self.on_dead_letter, loop, value, is_handler=False)
@@ -118,7 +117,7 @@ class DeclaredHandler:
         built: AnySubscription = kind(source, handler, name=job.name, decode=job.decode, policy=policy, **options)
         object.__setattr__(built, "limiting", limiting)
         if built.within is not None:
-            check_within(queue.source, built.within)
+            queue.source.check_within(built.within)
         return built
 
     def _check_option_names(self) -> None:

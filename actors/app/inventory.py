@@ -7,15 +7,13 @@ from typing import Any, cast
 
 import attrs
 
-from actors.admission.pauses import PauseTable
 from actors.app.building import subscription_without_handler
 from actors.app.placement import Placement
 from actors.delivery.stored_delay_relay import is_optional_relay
 from actors.schedules.schedule import Schedule
 from actors.subscription import AnySubscription, limiting_of
-from links.abc import Publisher, Source, log
+from links.abc import LimitStore, PauseTable, Publisher, Source, log
 from links.job import Job
-from links.limit_store import LimitStore
 
 
 @attrs.frozen

@@ -6,15 +6,15 @@ from collections.abc import Iterable
 from typing import Any
 
 from actors.app.placement import Placement
+from links.abc import SetStore
 from links.job import Job, set_roles
-from links.set_store import SetStore, in_sets, set_store_of
 
 
 def _stores(jobs: Iterable[Job[Any]], placement: Placement) -> dict[SetStore, Job[Any]]:
     """Return each store that these jobs' sets are in, with the first such job."""
     stores: dict[SetStore, Job[Any]] = {}
     for job in jobs:
-        if any(set_roles(job)) and (part := in_sets(placement.queue(job).source)) is not None:
+        if any(set_roles(job)) and (part := placement.queue(job).source.in_sets()) is not None:
             stores.setdefault(part.store, job)
     return stores
 
@@ -32,7 +32,7 @@ def check_one_store(jobs: Iterable[Job[Any]], placement: Placement) -> None:
 
 def store_of(jobs: Iterable[Job[Any]], placement: Placement) -> SetStore:
     """Return the store of an app's sets, given the jobs that it knows. Raises `ValueError` if it can have none."""
-    store = next(iter(_stores(jobs, placement)), None) or set_store_of(placement.broker)
+    store = next(iter(_stores(jobs, placement)), None) or placement.broker.set_store()
     if store is None:
         raise ValueError(
             f"{type(placement.broker).__name__} has no job sets, and the app knows no member or closing job on a SQL "

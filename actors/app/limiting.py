@@ -9,9 +9,7 @@ import attrs
 
 from actors.app.placement import Placement
 from actors.subscription import Limiting
-from links.abc import Broker
-from links.limit_store import LimitStore
-from links.runtime import DEFAULT_LIMITS, limit_store_of
+from links.abc import DEFAULT_LIMITS, Broker, LimitStore
 from settlement.limits import Limit
 
 
@@ -64,7 +62,7 @@ def placed_limits(
     """Return where the limits of a job on `broker` are kept, given the app's `limits=`. Raises `ValueError`."""
     limiting = Limiting(limits, waits=not placement.in_harness)
     if any(limit.per_key for limit in limiting.enforced):
-        key_store = limit_store_of(broker, DEFAULT_LIMITS if store is None else store.name)
+        key_store = broker.limit_store(DEFAULT_LIMITS if store is None else store.name)
         limiting = attrs.evolve(limiting, key_store=key_store)
     if not limiting.shared:
         return limiting

@@ -8,11 +8,11 @@ from typing import Any, TypeVar, cast
 
 import attrs
 
-from actors.admission.pauses import PauseTable
-from links.abc import Broker, JobQueue, Source
+from links.abc import DEFAULT_LIMITS, Broker, JobQueue, LimitStore, PauseTable, Publisher, Source
+from links.base.replacing import Replacement
 from links.job import Job, set_roles
-from links.limit_store import LimitStore, LocalLimitStore
-from links.runtime import DEFAULT_LIMITS, OPEN_BROKER, Replacement, adopt, limit_store_of, queues_for_test
+from links.local_limits import LocalLimitStore
+from links.runtime import OPEN_BROKER
 
 Q = TypeVar("Q")
 
@@ -72,10 +72,10 @@ class Placement:
 
         Raises `ValueError`, which begins with `role`, if the test's broker has no equivalent.
         """
-        broker = getattr(queue, "broker", None)
-        if not isinstance(broker, Broker) or not self.replaces(broker):
+        broker = queue.broker if isinstance(queue, Source | Publisher) else None
+        if broker is None or not self.replaces(broker):
             return queue
-        equivalent = adopt(self.broker, queue)
+        equivalent = self.broker.adopt(queue)
         if equivalent is None:
             raise ValueError(
                 f"{role} is on {broker.name}, which this test replaces, and cannot be moved to "
@@ -90,7 +90,7 @@ class Placement:
 
     def limits(self, store: LimitStore | None) -> LimitStore | None:
         """Return the store for limits without keys, given that of the app's `limits=`. Return None if there is none."""
-        return store or limit_store_of(self.broker, DEFAULT_LIMITS)
+        return store or self.broker.limit_store(DEFAULT_LIMITS)
 
     @contextmanager
     def enforced(self) -> Generator[None, None, None]:
@@ -116,15 +116,15 @@ class PlacementForTest(Placement):
         if table is None or table.broker is self.broker:
             return table
         if self.replaces(table.broker):
-            return cast("PauseTable | None", adopt(self.broker, table))
+            return cast("PauseTable | None", self.broker.adopt(table))
         return None
 
     def limits(self, store: LimitStore | None) -> LimitStore:
         """Return the store on the test's broker. If the limits cannot move there, the test keeps them to itself."""
         if store is None:
-            return limit_store_of(self.broker, DEFAULT_LIMITS) or self._own_limits
+            return self.broker.limit_store(DEFAULT_LIMITS) or self._own_limits
         if store.broker is self.broker or self.replaces(store.broker):
-            return limit_store_of(self.broker, store.name) or self._own_limits
+            return self.broker.limit_store(store.name) or self._own_limits
         return self._own_limits
 
     @contextmanager
@@ -160,7 +160,7 @@ class PlacementInHarness(PlacementForTest):
     in_harness = True
 
     def __init__(self, broker: Broker, real: Iterable[Broker], jobs: Collection[Job[Any]], *, in_memory: bool) -> None:
-        tested = queues_for_test(broker)
+        tested = broker.queues_for_test()
         if tested is None:
             raise ValueError(
                 f"app.testing() cannot use {type(broker).__name__}, whose delays cannot be skipped and whose messages "
@@ -188,7 +188,7 @@ class PlacementInHarness(PlacementForTest):
         """Return a job's own source on the test's broker. A job of another transport gets a standard table instead."""
         if job.source is None:
             return None
-        return cast("Source[Any] | None", adopt(self.broker, job.source))
+        return cast("Source[Any] | None", self.broker.adopt(job.source))
 
     def _broker_of(self, job: Job[Any]) -> Broker:  # noqa: ARG002 -- it carries every job
         return self.broker

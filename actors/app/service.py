@@ -24,8 +24,8 @@ from actors.reporting.frozen_clock import warn_of_frozen_clock
 from actors.runtime import Runtime, run_during_block, until_cancelled
 from actors.supervision.connection import keep_connected
 from links.abc import Broker, in_background, log
+from links.either_loop import call_under_trio, current_loop
 from links.errors import LinkBroken
-from links.runtime import call_under_trio, current_loop
 
 R = TypeVar("R")
 

@@ -9,7 +9,6 @@ from typing import Any, cast
 
 from actors.reporting.calls import keeping_context
 from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, Middleware
-from links.runtime import guarded
 from settlement.delivery import Delivery
 from settlement.outcomes import UNDONE, Retry, per_delivery
 
@@ -21,11 +20,11 @@ def with_middleware(subscription: AnySubscription) -> AnyHandler:
     """
     source = subscription.source
     batches = isinstance(subscription, BatchSubscription)
-    handler: AnyHandler = guarded(source, subscription.handler)
+    handler: AnyHandler = source.guarded(subscription.handler)
     for middleware in reversed(subscription.middleware):
         handler = keeping_context(handler)
         layer = partial(_call_for_batch, middleware, handler) if batches else partial(middleware, handler)
-        handler = guarded(source, layer)
+        handler = source.guarded(layer)
     return handler
 
 

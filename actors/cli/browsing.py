@@ -21,7 +21,7 @@ from actors.cli.summary import Group, Summary
 from actors.cli.terminal import BROKER, FAILED, INCOMPLETE, Terminal, escape
 from actors.subscription import AnySubscription
 from links.errors import LinkError
-from links.set_store import SetProgress
+from settlement.sets import SetProgress
 
 Operation: TypeAlias = Callable[..., Awaitable[Report]]
 """A method of `DeadLetters` or `Jobs` that makes a pass."""

@@ -24,7 +24,7 @@ from actors.admin import DeadMessage, Filter, WaitingJob
 from actors.admin.selection import has_no_condition
 from actors.cli.browsing import Action, Browsing, Operation, run_pass, time_cell
 from actors.cli.filters import Selection
-from links.waiting import JOB_STATES
+from settlement.waiting import JOB_STATES
 
 _WAIT: Final = 10
 """The seconds for which a command waits before it changes a wide selection unasked."""

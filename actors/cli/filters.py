@@ -15,7 +15,7 @@ import click
 
 from actors.admin import Filter
 from actors.admin.selection import has_no_condition
-from links.waiting import JOB_STATES
+from settlement.waiting import JOB_STATES
 
 F = TypeVar("F", bound=Callable[..., Any])
 SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}

@@ -41,7 +41,6 @@ from actors.cli.terminal import USAGE, Terminal
 from actors.schedules.ticks import queue_identity, tick_queues
 from actors.subscription import AnySubscription
 from links.errors import LinkError
-from links.set_store import in_sets
 
 _RUN_NOW: Final = Action("run-now", "bring forward", "Brought forward", "Bring forward", "skipped", "would be skipped")
 _WAKE: Final = Action("run-now", "wake", "Woke", "Wake", "skipped", "would be skipped")
@@ -183,7 +182,7 @@ def show(terminal: Terminal, application: Application, *, job_id: str, **options
 
 def _count_members(terminal: Terminal, subscription: AnySubscription, name: str) -> SetProgress | None:
     """Return the progress of a set that one of the subscription's jobs closes. If that fails, warn and return None."""
-    part = in_sets(subscription.source)
+    part = subscription.source.in_sets()
     assert part is not None  # noqa: S101 -- only a queue of closing jobs has jobs that close a set
     try:
         return trio.run(JobSet(part.store, name).progress)
@@ -193,7 +192,7 @@ def _count_members(terminal: Terminal, subscription: AnySubscription, name: str)
 
 
 def _closes_sets(subscription: AnySubscription) -> bool:
-    part = in_sets(subscription.source)
+    part = subscription.source.in_sets()
     return part is not None and part.roles.closing
 
 

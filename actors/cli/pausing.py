@@ -7,10 +7,10 @@ from collections.abc import Sequence
 import click
 import trio
 
-from actors.admission.pauses import PauseTable
 from actors.app.inventory import Inventory
 from actors.cli.application import Application, inventory_of, with_application
 from actors.cli.terminal import Terminal
+from links.abc import PauseTable
 
 _names = click.option(
     "-s", "--subscription", "names", metavar="NAME", multiple=True, help="Which job. Required, and can be repeated."

@@ -14,17 +14,15 @@ import trio
 
 from actors.admin import DeadLetters, depth
 from actors.admin.queues import reaching, responding
-from actors.admission.pauses import PauseTable
 from actors.app.inventory import Inventory
 from actors.cli.application import Application, inventory_of, with_application
 from actors.cli.terminal import BROKER, Terminal
 from actors.monitoring.limits import LimitReport, limit_reports, read_keys_use
 from actors.subscription import AnySubscription
-from links.abc import Broker, Depth
+from links.abc import Broker, Depth, LimitStore, PauseTable
 from links.errors import LinkError
-from links.key_use import KeysUse
-from links.limit_store import LimitStore
 from settlement.groups import leaves
+from settlement.key_limits import KeysUse
 from settlement.shares import LimitUse
 
 STALLED_AFTER: Final = 2.0

@@ -25,7 +25,6 @@ from actors.delivery.messages import AwaitingConfirmation
 from actors.reporting.recorder import LedgerRecorder
 from links.abc import Link, Received, Settlement
 from links.errors import RolledBack
-from links.runtime import work_has_stopped
 from settlement.ledger import FinalStatus
 
 _GONE: Any = object()
@@ -192,7 +191,7 @@ class InFlight:
         """End a delivery without settling it, and free all the capacity that it holds."""
         if received in self._states:
             self._end_without_settlement(self.default_status if status is None else status, received)
-        work_has_stopped(self._link, received)
+        self._link.work_has_stopped(received)
         self.capacity.cancel_copy(received)
         self.capacity.end_hold(received)
         self.capacity.free([received])

@@ -23,10 +23,9 @@ from actors.delivery.worker_pool import WorkerPool
 from actors.errors import LinkGaveUp
 from actors.state import Activity, SessionEnd
 from actors.supervision.supervisor import EAGER_BACKOFF, TRANSIENT
-from links.abc import ConnectionState, Link, Received, Source, log, log_fields
+from links.abc import LINK, ConnectionState, Link, Received, Source, log, log_fields
 from links.base.backoff import backoff
 from links.errors import LinkBroken, LinkError, OperationFailed
-from links.runtime import LINK, connection_of
 
 _TOLERATED: Final = 4
 """How many `OperationFailed` in a row are only logged. After that, the link counts as unable to receive."""
@@ -77,7 +76,7 @@ class ReceiveFailures:
             self.is_lasting = True
             self._changed()
         broker = self._services.subscription.source.broker
-        if connection_of(broker).state is ConnectionState.UP:
+        if broker.state is ConnectionState.UP:
             self._check_limit(error)
             await trio.sleep(backoff(self._count, random.random(), maximum=EAGER_BACKOFF))  # noqa: S311
         else:

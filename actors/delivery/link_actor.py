@@ -74,9 +74,8 @@ from actors.reporting.recorder import LOGGED_AT_ONCE
 from actors.state import Decision, SessionEnd, SessionFacts
 from actors.subscription import BatchSubscription, OfJob, in_flight_limit
 from actors.supervision.supervisor import TRANSIENT
-from links.abc import ConnectionState, Link, Received, SettlementMode, log, log_fields
+from links.abc import LINK, ConnectionState, Link, Received, SettlementMode, log, log_fields
 from links.errors import LinkError
-from links.runtime import LINK, claim_only_when_asked, connection_of
 from settlement.circuit import Phase
 from settlement.groups import leaves
 from settlement.ledger import FinalStatus
@@ -159,7 +158,7 @@ class LinkActor:
     @property
     def cannot_receive(self) -> bool:
         """Whether the link stays attached although it, or its broker's connection, is failing. It must be attached."""
-        is_connected = connection_of(self._subscription.source.broker).state is ConnectionState.UP
+        is_connected = self._subscription.source.broker.state is ConnectionState.UP
         return self.keeps_leases and (self._intake.failures.is_lasting or not is_connected)
 
     @property
@@ -284,7 +283,7 @@ class LinkActor:
         throttle = self._services.throttle
         admission = self._services.admission
         if admission.has_deadlines and (admission.shares or rate is not None):
-            claim_only_when_asked(link)  # A message that waited in the link would miss its key's turn.
+            link.claim_only_when_asked()  # A message that waited in the link would miss its key's turn.
         if admission.applies:
             return LimitedBacklog(self._services, in_flight, min(self._size, self._limit), keys)
         if rate is None:
@@ -468,7 +467,7 @@ class LinkActor:
         deadline = trio.current_time() + WIND_DOWN
         while trio.current_time() < deadline:
             await trio.sleep_until(min(trio.current_time() + QUIET, deadline))
-            is_connected = connection_of(broker).state is ConnectionState.UP
+            is_connected = broker.state is ConnectionState.UP
             if self.keeps_leases and (self._session.in_flight.is_sending or not is_connected):
                 deadline = trio.current_time() + WIND_DOWN
         pipeline.cancel()

@@ -21,7 +21,6 @@ from actors.errors import HandlerCrashed
 from actors.reporting.process import this_process
 from actors.subscription import AnySubscription, OfJob
 from links.abc import Received, Settlement
-from links.runtime import with_retry_cause
 from settlement.circuit import Charge
 from settlement.delivery import Delivery
 from settlement.failures import failure_of, retry_cause
@@ -168,7 +167,7 @@ class Outcomes:
 
         if plan.line in _RETRYING and self._records_retries:
             cause = retry_cause(delivery, decision.cause, datetime.now(UTC), **this_process())
-            plan = with_retry_cause(source, plan, cause)
+            plan = source.with_retry_cause(plan, cause)
         elif plan.line is FinalStatus.DEAD_LETTERED:
             decision.record = failure_of(delivery, outcome, decision.cause, datetime.now(UTC), **this_process())
             if self._policy.record_failure:

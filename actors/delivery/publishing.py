@@ -10,7 +10,6 @@ import trio
 
 from links.abc import Broker, ConnectionState, Publisher, log
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, NotConnected, PublishNotAccepted
-from links.runtime import connection_of
 from settlement.delivery import name_of
 from settlement.failures import PLACE_HEADER
 from settlement.plans import Publish
@@ -88,10 +87,10 @@ async def _report_delay(publisher: Publisher, on_slow: Callable[[str], None]) ->
     while True:
         await trio.sleep(SLOW)
         waited += SLOW
-        if connection_of(broker).state is ConnectionState.UP:
+        if broker.state is ConnectionState.UP:
             on_slow(
                 f"{broker.name} has not confirmed the message after {waited:g} s; check whether it is blocking "
                 f"publishers, for example because of {likely_cause}"
             )
         else:
-            on_slow(f"{broker.name} is {connection_of(broker).state.value}")
+            on_slow(f"{broker.name} is {broker.state.value}")

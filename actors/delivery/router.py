@@ -25,7 +25,6 @@ from actors.delivery.worker_context import WorkerContext
 from actors.reporting.calls import describe, fields_of
 from actors.subscription import OfJob
 from links.abc import Received, Settlement, log
-from links.runtime import unpublished
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
 from settlement.outcomes import SKIPPED, RetryAfter
@@ -130,7 +129,7 @@ class Router:
         """Report and return the final form of a plan that depended on whether its publish was accepted."""
         delivery = decision.received.delivery
         if not published:
-            plan = unpublished(self._subscription.source, plan, delivery, self._subscription.policy)
+            plan = self._subscription.source.unpublished(plan, delivery, self._subscription.policy)
         self._recorder.decided(delivery, plan, decision.outcome, decision.cause)
         return plan
 

@@ -19,7 +19,6 @@ from actors.reporting.recorder import LedgerRecorder
 from actors.subscription import AnySubscription, Subscription
 from links.abc import Source
 from links.base.backoff import backoff
-from links.runtime import connection_of
 from settlement.delivery import Delivery, name_of
 from settlement.outcomes import Ack, RetryAfter
 from settlement.policy import Policy
@@ -98,7 +97,7 @@ class StoredDelayRelay:
             with trio.move_on_after(SLOW) as waiting:
                 await broker.until_up()
             if waiting.cancelled_caught:
-                degraded(f"{broker.name} is {connection_of(broker).state.value}")
+                degraded(f"{broker.name} is {broker.state.value}")
                 return retry
             await self._publishers.publish(step, degraded)
         except PUBLISH_FAILED as error:

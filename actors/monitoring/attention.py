@@ -13,7 +13,7 @@ from actors.delivery.progress import OPERATION as PROGRESS
 from actors.monitoring.history import Reading
 from actors.monitoring.sampler import LimitsSample, Sample
 from actors.reporting.health import Problem, RunningCall, Statistics
-from links.runtime import LINK
+from links.abc import LINK
 
 _SHORTEST_PERIOD: Final = 60.0
 """The fewest seconds of history over which a job's failures are judged, once there is that much."""

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import cast
 
 import attrs
 
 from actors.subscription import AnySubscription, limiting_of
-from links.key_use import HasKeyLimits, KeysUse
+from settlement.key_limits import KeysUse
 from settlement.limits import Limit
 from settlement.shares import LimitUse
 
@@ -97,7 +96,7 @@ async def read_keys_use(subscription: AnySubscription) -> KeysUse | None:
     source = subscription.source
     for limit in limiting_of(subscription).enforced:
         if limit.per_key:
-            return await cast("HasKeyLimits", source.broker.admin(source)).keys_use(limit)
+            return await source.broker.admin(source).keys_use(limit)
     return None
 
 

@@ -31,8 +31,7 @@ from actors.monitoring.limits import LimitReport, limit_reports, read_keys_use
 from actors.runtime import Runtime, unconsumed
 from actors.subscription import AnySubscription, limiting_of
 from links.abc import Broker, ConnectionState, Depth, Publisher, log, log_fields
-from links.key_use import KeysUse
-from links.runtime import connection_of
+from settlement.key_limits import KeysUse
 from settlement.outcomes import Duration, seconds
 from settlement.shares import LimitUse
 
@@ -183,8 +182,7 @@ def _table_of(kind: _Kind, subscription: AnySubscription) -> str:
     store = limiting_of(subscription).store
     if kind is _Kind.SHARED and store is not None:
         return store.name
-    table = getattr(subscription.source, "table", None)
-    return getattr(table, "name", subscription.source.name)
+    return subscription.source.table_name or subscription.source.name
 
 
 class Sampler:
@@ -279,7 +277,7 @@ class Sampler:
         start = trio.current_time()
         result = None
         broker = _broker_of(key.kind, subscription)
-        if connection_of(broker).state is not ConnectionState.UP:
+        if broker.state is not ConnectionState.UP:
             self._samples.pop(key, None)
             return False
         try:

@@ -21,8 +21,6 @@ from actors.runtime import longest_calls, running_schedules
 from actors.schedules.scheduler import RunningSchedule
 from actors.subscription import AnySubscription
 from links.abc import ConnectionState
-from links.runtime import connection_of
-from links.waiting import HasWaitingJobs
 from settlement.ledger import FinalStatus, Ledger
 
 _DELIVERIES = ("received", *(each.name.lower() for each in FinalStatus), "in_flight")
@@ -113,10 +111,7 @@ def status_json(history: History, reference: str | None) -> dict[str, object]:
         "app": reference,
         "health": health_json(health),
         "attention": [attrs.asdict(each) for each in needing_attention(jobs, health.problems, reference)],
-        "brokers": [
-            {"name": each.name, "connected": connection_of(each).state is ConnectionState.UP}
-            for each in runtime.brokers
-        ],
+        "brokers": [{"name": each.name, "connected": each.state is ConnectionState.UP} for each in runtime.brokers],
         "subscriptions": consumed,
         "unconsumed": unconsumed,
         "schedules": [_schedule(each, health) for each in running_schedules(runtime).values()],
@@ -127,7 +122,7 @@ def status_json(history: History, reference: str | None) -> dict[str, object]:
 def _is_listable(subscription: AnySubscription) -> bool:
     """Return whether the `jobs` commands can read the queue. They cannot reach one in this process's memory."""
     admin = subscription.source.broker.admin(subscription.source)
-    return isinstance(admin, HasWaitingJobs) and hasattr(subscription.source, "table")
+    return admin.browses_jobs and not admin.is_in_memory
 
 
 def _queue(subscription: AnySubscription, job: JobFacts) -> dict[str, object]:

@@ -15,7 +15,7 @@ import trio
 from actors.reporting.calls import when_call_ends
 from actors.runtime import Instrument
 from actors.subscription import AnyHandler, AnySubscription, BatchSubscription
-from links.abc import Broker, Publisher, log
+from links.abc import Broker, JobTable, Publisher, log
 from links.base.extras import missing_extra
 from links.errors import PublishNotAccepted
 from links.job import Job
@@ -169,13 +169,12 @@ class Tracing(Instrument):
             The headers to send, with the span's context. If they already have a context, as those of a forwarded
             message do, they are unchanged and the span links to it. What would not fit in a message is left out.
         """
-        name, table = _destination(to)
+        name, has_headers = _destination(to)
         links = _links(self._extract(headers))
         kind = trace.SpanKind.CLIENT if links else trace.SpanKind.PRODUCER
         attributes = self._attributes("send", to.broker, name)
         with _current(self._tracer.start_span(f"send {name}", None, kind, attributes, links)):
-            # A SQL table may have no column for headers.
-            if links or getattr(table, "headers", "") is None:
+            if links or not has_headers:
                 yield headers
             else:
                 yield self._inject(headers)
@@ -325,16 +324,16 @@ def _shorten(members: bytes) -> bytes:
     return kept
 
 
-def _destination(to: Publisher | Job[Any]) -> tuple[str, object]:
-    """Return the name that a destination's consumers use, and its SQL table if it names one."""
+def _destination(to: Publisher | Job[Any]) -> tuple[str, bool]:
+    """Return the name that a destination's consumers use, and whether its messages can have headers."""
     if not isinstance(to, Job):
-        return to.name, getattr(to, "table", None)  # The classes of the SQL transport cannot be imported here.
+        return to.name, to.has_headers
     if to.source is not None:
-        return to.source.name, getattr(to.source, "table", None)
-    table = to.options.get("table")
-    if table is None or table.group:
-        return to.name, table
-    return table.name, table
+        return to.source.name, to.source.has_headers
+    table: JobTable | None = to.options.get("table")
+    if table is None:
+        return to.name, True
+    return to.name if table.group else table.name, table.headers is not None
 
 
 async def _process(span: trace.Span, parent: context.Context, handler: AnyHandler, argument: Any) -> object:

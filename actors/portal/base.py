@@ -26,8 +26,8 @@ from actors.runtime import Runtime
 from actors.subscription import AnySubscription
 from actors.supervision.connection import keep_connected
 from links.abc import Broker, ConnectionState, Publisher, log
+from links.either_loop import SHARED_RUN
 from links.errors import NotConnected
-from links.runtime import SHARED_RUN, connection_of
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration, seconds
 
@@ -173,9 +173,7 @@ class BasePortal:
     def _abandon_start(self, limit: StartLimit) -> Exception:
         """Cancel a start-up whose limit has expired, and return the error to raise."""
         brokers = self._all_brokers()
-        waiting = [
-            f"a connection to {each.name}" for each in brokers if connection_of(each).state is ConnectionState.DOWN
-        ]
+        waiting = [f"a connection to {each.name}" for each in brokers if each.state is ConnectionState.DOWN]
         if not waiting and self._runtime:
             waiting = [
                 f"the link of {name!r}" for name, each in self._runtime.statistics().items() if not each.attached

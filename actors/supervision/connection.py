@@ -18,8 +18,8 @@ from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
 from actors.supervision.startup import StartUp
 from actors.supervision.supervisor import RestartLimits, Supervisor, unless_broken
 from links.abc import Broker, require_trio
+from links.base.sharing import Role
 from links.errors import ConnectionBroken, LinkError, LinkRefused
-from links.runtime import Role, connection_of
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration
 
@@ -50,7 +50,7 @@ class Connection:
     ) -> None:
         self._broker = broker
         self._role = role
-        self._shared = connection_of(broker)
+        self._shared = broker.shared_connection
         self._close_timeout = close_timeout
         self._drain = drain
         self._supervisor = supervisor

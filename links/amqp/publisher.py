@@ -82,6 +82,7 @@ class AmqpPublisher(Publisher):
         annotation: The message annotation that makes the broker delay delivery, as given to `Scheduled`.
     """
 
+    checks_access = True
     _writes_due_times = False
     """Whether a delayed message gets its due time as a header, which the workers of a job observe."""
 
@@ -180,10 +181,10 @@ class AmqpPublisher(Publisher):
         Cancellation:
             A message that is still waiting for a connection or credit is not sent. Otherwise it may be published.
         """
-        confirmation = await self._start_publish(message)
+        confirmation = await self.start_publish(message)
         await confirmation()
 
-    async def _start_publish(self, message: OutgoingMessage) -> Confirmation:
+    async def start_publish(self, message: OutgoingMessage) -> Confirmation:
         """Send a message, and return an async function that waits until the broker has accepted it."""
         try:
             raw = self.encoded(message)

@@ -26,7 +26,7 @@ from typing import Any, Final
 import attrs
 import trio
 
-from links.abc import Broker, Link, Lost, Source, log, log_fields
+from links.abc import READING_POLICY, Broker, Link, Lost, Source, log, log_fields
 from links.amqp.addresses import Address, Queue, Topic, is_qualified
 from links.amqp.connections.base_broker import BaseBroker
 from links.amqp.connections.connection import ATTACH_TIMEOUT, AmqpConnection
@@ -68,7 +68,6 @@ from links.amqp.vendors.rabbitmq import (
     releases_freely,
 )
 from links.errors import LinkBroken, LinkRefused
-from links.runtime import READING_POLICY
 from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Kept, Settle, SettlementAction, decide, keeping, postpone
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination, publishable

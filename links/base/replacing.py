@@ -24,7 +24,7 @@ class _Broker(Protocol):
 
     @property
     def is_open(self) -> bool: ...
-    def _has_same_queues(self, other: Any) -> bool: ...
+    def has_same_queues(self, other: Any) -> bool: ...
 
 
 B = TypeVar("B", bound=_Broker)
@@ -52,8 +52,7 @@ class Replacement:
             return False
         if any(broker is each for each in self.replaced):
             return True
-        has_same_queues = broker._has_same_queues  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-        return any(has_same_queues(each) for each in self.replaced) and not has_same_queues(self.stand_in)
+        return any(map(broker.has_same_queues, self.replaced)) and not broker.has_same_queues(self.stand_in)
 
     @contextmanager
     def applied(self) -> Generator[None, None, None]:

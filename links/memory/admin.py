@@ -9,18 +9,21 @@ from typing import Any
 import attrs
 import trio
 
-from links.abc import Depth, QueueAdmin, Received, Source
-from links.key_use import HasKeyLimits, KeysUse
+from links.abc import Depth, JobBrowser, QueueAdmin, Received, Source
 from links.memory.jobs import MemoryJobs
 from links.memory.key_lines import Key
 from links.memory.store import MemoryStore
-from links.waiting import HasWaitingJobs, JobBrowser, JobChange, JobQuery
 from settlement.delivery import OutgoingMessage
+from settlement.key_limits import KeysUse
 from settlement.limits import Limit
+from settlement.waiting import JobChange, JobQuery
 
 
-class MemoryAdmin(QueueAdmin, HasWaitingJobs, HasKeyLimits):
+class MemoryAdmin(QueueAdmin):
     """The `QueueAdmin` of an in-memory queue."""
+
+    browses_jobs = True
+    is_in_memory = True
 
     def __init__(self, queue: Source[bytes], store: MemoryStore) -> None:
         super().__init__(queue)

@@ -9,9 +9,19 @@ from typing import Any
 
 import trio
 
-from links.abc import ConnectionState, JobQueue, Publisher, QueueAdmin, SettlementMode, Source
+from links.abc import (
+    ConnectionState,
+    InSets,
+    JobQueue,
+    LimitStore,
+    Publisher,
+    QueueAdmin,
+    SetStore,
+    SettlementMode,
+    Source,
+)
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
-from links.limit_store import LimitStore, LocalLimitStore
+from links.local_limits import LocalLimitStore
 from links.memory.admin import MemoryAdmin
 from links.memory.message import HoldingLink
 from links.memory.publisher import MemoryPublisher
@@ -19,7 +29,6 @@ from links.memory.sets import MemorySets
 from links.memory.source import MemoryQueue
 from links.memory.store import StoringBroker
 from links.memory.tested import TestedStores
-from links.set_store import InSets, SetStore
 from settlement.attempts import RETRY_HEADER
 from settlement.delays import Native
 from settlement.delivery import OutgoingMessage
@@ -360,13 +369,16 @@ class MemoryBroker(StoringBroker):
             )
         return super().job_queue(name, source or self.queue(name, lease=lease), **options)
 
-    def _queues_for_test(self) -> TestedStores:
+    def queues_for_test(self) -> TestedStores:
+        """For the runtime: return a new view of the queues for `App.testing`."""
         return TestedStores(self)
 
-    def _set_store(self) -> SetStore:
+    def set_store(self) -> SetStore:
+        """For the runtime: return the job sets of all queues."""
         return self._sets
 
-    def _limit_store(self, name: str) -> LimitStore:
+    def limit_store(self, name: str) -> LimitStore:
+        """For the runtime: return the store of limits that has this name, which the broker's runtimes share."""
         return self._limit_stores.setdefault(name, LocalLimitStore(self, name))
 
     # --- internals

@@ -9,13 +9,13 @@ from typing import Any
 
 import trio
 
+from links.abc import JobBrowser
 from links.memory.message import MemoryMessage
 from links.memory.store import MemoryStore
-from links.waiting import (
+from settlement.waiting import (
     IS_CONTENDED,
     IS_GONE,
     IS_RUNNING,
-    JobBrowser,
     JobChange,
     JobQuery,
     JobState,

@@ -11,13 +11,12 @@ from typing import NoReturn
 
 import trio
 
-from links.abc import Link, Lost, Received, Settlement, SettlementMode, Verdict
+from links.abc import LINK, Link, Lost, Received, Settlement, SettlementMode, Verdict
 from links.errors import LeaseLost, LinkError, NotApplied, OperationFailed, SettlementUnknown
 from links.memory.log import Delivered, Settled, SettlementFailed
 from links.memory.message import MemoryMessage
 from links.memory.store import MemoryStore
 from links.memory.turns import Turns
-from links.runtime import LINK
 from settlement.delivery import new_delivery
 from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject

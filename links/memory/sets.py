@@ -8,11 +8,11 @@ from typing import Any
 
 import trio
 
-from links.abc import Source
+from links.abc import SetStore, Source
 from links.memory.message import MemoryMessage
 from links.memory.store import StoringBroker
-from links.set_store import Deletion, SetProgress, SetStore
 from settlement.delivery import Delivery
+from settlement.sets import Deletion, SetProgress
 
 # ruff: noqa: D102 -- `SetStore` describes them
 

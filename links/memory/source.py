@@ -9,14 +9,13 @@ from typing import Any
 
 import trio
 
-from links.abc import Link, Lost, SettlementMode, Source
+from links.abc import InSets, Link, Lost, SettlementMode, Source
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.memory.fair_link import FairLink
 from links.memory.link import MemoryLink
 from links.memory.membership import DEAD
 from links.memory.publisher import MemoryPublisher
 from links.memory.store import StoringBroker
-from links.set_store import InSets
 from settlement.delays import Copies, Native
 from settlement.delivery import Delivery
 from settlement.failures import FailureRecord
@@ -58,6 +57,8 @@ class MemoryQueue(Source[bytes]):
         self._facts = Facts(name, delays, broker.retry_header)
         self._is_fair = fair
         self._part_in_sets = in_sets
+        if in_sets is not None:
+            self.set_roles = in_sets.roles
         self._key_limit: Limit | None = None
 
     def __repr__(self) -> str:
@@ -102,13 +103,16 @@ class MemoryQueue(Source[bytes]):
         """Return the plan that puts the message back for `delay` seconds; see `links.abc.Source.postpone`."""
         return postpone(delay)
 
-    def _with_retry_cause(self, plan: Plan[Any], failure: FailureRecord) -> Plan[SettlementAction]:
+    def with_retry_cause(self, plan: Plan[Any], failure: FailureRecord) -> Plan[SettlementAction]:
+        """For the runtime: make a retry's plan store `failure` with the waiting message."""
         return with_retry_cause(plan, failure)
 
-    def _in_sets(self) -> InSets | None:
+    def in_sets(self) -> InSets | None:
+        """For the runtime: return the part that this queue takes in job sets, if any."""
         return self._part_in_sets
 
-    def _with_key_limit(self, job: str, limit: Limit, tables: str) -> Source[Any]:  # noqa: ARG002 -- it needs no table
+    def with_key_limit(self, job: str, limit: Limit, tables: str) -> Source[Any]:  # noqa: ARG002 -- it needs no table
+        """For the runtime: return a copy that enforces a limit for each key. Raises `ValueError` unless it is fair."""
         if not self._is_fair:
             raise ValueError(
                 f"job {job!r} cannot have limit {limit.name!r}, which has per_key=True, because its keys do not take "

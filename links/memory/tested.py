@@ -1,4 +1,4 @@
-"""What `App.testing` needs from in-memory queues. See `links.runtime.TestedQueues` for the methods."""
+"""What `App.testing` needs from in-memory queues."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from typing import Any
 
 import trio
 
-from links.abc import Source
+from links.abc import Source, TestedQueues
 from links.memory.source import key_limit_of
 from links.memory.store import StoringBroker
 from settlement.delivery import Delivery
 from settlement.policy import Policy
 
-# ruff: noqa: D102 -- the protocol describes them
+# ruff: noqa: D102 -- the base class describes them
 
 
-class TestedStores:
+class TestedStores(TestedQueues):
     """The queues of a `MemoryBroker`, as a test sees them."""
 
     def __init__(self, broker: StoringBroker) -> None:
@@ -46,8 +46,8 @@ class TestedStores:
         return self._bodies(source, dead_letters)
 
     def read_blocking(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
-        token = self._broker._opened_in_run  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-        if token is not None and self._broker.is_open and not trio.lowlevel.in_trio_run():
+        token = self._broker.opened_in_run
+        if token is not None and not trio.lowlevel.in_trio_run():
             # The broker's thread could otherwise move a message while it is being looked for.
             with suppress(trio.RunFinishedError):
                 return trio.from_thread.run_sync(self._bodies, source, dead_letters, trio_token=token)

@@ -34,7 +34,8 @@ class PubSubPublisher(Publisher):
         topic: The topic's full resource name.
     """
 
-    _pipelines_keys = True
+    checks_access = True
+    pipelines_keys = True
     _encode = staticmethod(encode)
 
     def __init__(self, broker: BaseBroker, name: str, topic: str) -> None:
@@ -89,7 +90,7 @@ class PubSubPublisher(Publisher):
         Cancellation:
             The message may or may not be published.
         """
-        confirmation = await self._start_publish(message)
+        confirmation = await self.start_publish(message)
         return await confirmation()
 
     async def check_access(self) -> None:
@@ -113,7 +114,8 @@ class PubSubPublisher(Publisher):
             log.warning("topic %r has no subscription, so Pub/Sub discards its messages; create one", self.topic)
 
     @trio.lowlevel.enable_ki_protection
-    async def _start_publish(self, message: OutgoingMessage) -> Callable[[], Awaitable[str]]:
+    async def start_publish(self, message: OutgoingMessage) -> Callable[[], Awaitable[str]]:
+        """For the runtime: add a message to the next request. Cancellation: it may be published."""
         encoded = to_protobuf(self._encode(message, self.name))
         await self._broker.until_up()
         return await self._broker.sender.publish(self.topic, encoded)

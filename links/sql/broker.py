@@ -11,12 +11,23 @@ from typing import Any, Self, TypeVar, overload
 
 import trio
 
-from links.abc import Broker, Creation, JobQueue, Publisher, QueueAdmin, Source, require_trio
+from links.abc import (
+    DEFAULT_LIMITS,
+    Broker,
+    Creation,
+    JobQueue,
+    LimitStore,
+    Publisher,
+    QueueAdmin,
+    SetStore,
+    Source,
+    require_trio,
+)
+from links.base.replacing import check_not_replaced, redirected
+from links.either_loop import on_either_loop
 from links.errors import LinkRefused
 from links.job import Job
-from links.limit_store import LimitStore
-from links.runtime import DEFAULT_LIMITS, check_not_replaced, keep_open, on_either_loop, redirected
-from links.set_store import SetStore
+from links.runtime import keep_open
 from links.sql.admin.create import create_tables
 from links.sql.admin.creations import already_created, creations, own_table_creation
 from links.sql.admin.purge import InboxPurge, Purge
@@ -704,24 +715,29 @@ class SqlBroker(Broker):
         has_headers = table.headers is not None and table.headers not in table.generated
         return JobQueue(queue, SqlPublisher(self._database, table, queue.group), dead_letter, has_headers)
 
-    def _has_same_queues(self, other: Broker) -> bool:
+    def has_same_queues(self, other: Broker) -> bool:
+        """For the runtime: return whether another broker's settings name the same tables."""
         if not isinstance(other, SqlBroker):
             return False
         self._database.read_settings()
         other.database.read_settings()
         return self._database.dialect.names_same_tables(other.database.dialect)
 
-    def _queues_for_test(self) -> TestedTables:
+    def queues_for_test(self) -> TestedTables:
+        """For the runtime: return a new view of the queue tables for `App.testing`."""
         return TestedTables(self.admin, self.queue)
 
-    def _limit_store(self, name: str) -> LimitStore:
+    def limit_store(self, name: str) -> LimitStore:
+        """For the runtime: return the store that keeps limits in the table `name`."""
         return SqlLimitStore(self, name, lambda: _reached_by(self).database)
 
-    def _set_store(self) -> SetStore:
+    def set_store(self) -> SetStore:
+        """For the runtime: return the job sets of the default schema."""
         self._database.read_settings()
         return set_store(self._database, "any")
 
-    def _adopt(self, queue: object) -> Any:
+    def adopt(self, queue: object) -> Any:
+        """For the runtime: return the same queue, publisher or table of pauses on this broker, or else None."""
         if isinstance(queue, Pauses):
             return self.pauses(queue.name)
         if isinstance(queue, SqlPublisher):
@@ -746,6 +762,6 @@ class SqlBroker(Broker):
         known = [table for routes in self._routes.values() for table, _ in routes]
         return creations(self._database, known, queue, policy)
 
-    async def _already_created(self, wanted: Sequence[Creation]) -> Sequence[Creation]:
-        """Return the creations whose tables exist, so that `create=True` can skip them. Cancellation: no effect."""
+    async def already_created(self, wanted: Sequence[Creation]) -> Sequence[Creation]:
+        """For the runtime: return the creations whose tables exist. Cancellation: no effect."""
         return await already_created(self._database, wanted)

@@ -10,11 +10,10 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 import trio
 
-from links.abc import Broker, ConnectionState, log
+from links.abc import Broker, ConnectionState, SetStore, log
 from links.base.backoff import backoff
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, OperationFailed
-from links.runtime import CHECKING, PROBLEMS, Problems, connection_of
-from links.set_store import SetStore
+from links.runtime import CHECKING, PROBLEMS, Problems
 from links.sql.connections.shared import Connections
 from links.sql.connections.submissions import Call, Submission
 from links.sql.connections.transaction_pool import TransactionPool, self_deadlock
@@ -316,7 +315,7 @@ class Database:
 
     def probe(self) -> None:
         """Ping the database in the background. Otherwise an idle broker would not notice an outage, or ever give up."""
-        if connection_of(self.broker).state is not ConnectionState.UP:
+        if self.broker.state is not ConnectionState.UP:
             return
         if not self._probe or self._probe.done.is_set():
             self._probe = Submission(Call(_ping, idempotent=True))

@@ -58,12 +58,15 @@ class SqlPublisher(SchedulingPublisher):
     other methods are for the runtime.
     """
 
+    checks_access = True
+
     def __init__(self, database: Database, table: Table[Any], group: str | None) -> None:
         self.broker = database.broker
         self.database = database
         self.table = table
         self.group = group
         self.name = group if group is not None else table.name
+        self.has_headers = table.headers is not None
         self.place = database.identify(table.name, group)
 
     def __repr__(self) -> str:

@@ -13,10 +13,9 @@ from typing import Any, TypeVar, cast
 import attrs
 import trio
 
-from links.abc import Link, Lost, Publisher, SettlementMode, Source, in_background, log
+from links.abc import InSets, Link, Lost, Publisher, SettlementMode, Source, in_background, log
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed, PublishNotAccepted
 from links.runtime import CHECKING, resources_of
-from links.set_store import InSets
 from links.sql.connections.shared import Connections
 from links.sql.connections.submissions import Submission
 from links.sql.connections.transaction_pool import TransactionPool
@@ -179,6 +178,9 @@ class SqlQueue(Source[R]):
         self.table = table
         self.group = group
         self.name = group if group is not None else table.name
+        self.table_name = table.name
+        self.has_headers = table.headers is not None
+        self.set_roles = roles_in_sets(table)
         self.decodes = table.row is not None
         self.claim_was_chosen = claim is not None
         self.lease = strategy.duration if isinstance(strategy, sql.Lease) else None
@@ -269,10 +271,12 @@ class SqlQueue(Source[R]):
             return held_for_a_pause()
         return sql.postpone(0.0)
 
-    def _guarded(self, handler: F) -> F:
+    def guarded(self, handler: F) -> F:
+        """For the runtime: wrap a handler or middleware, so that its writes are undone unless it acknowledges."""
         return cast("F", guarded(handler))
 
-    def _with_key_limit(self, job: str, limit: Limit, tables: str) -> Source[Any]:
+    def with_key_limit(self, job: str, limit: Limit, tables: str) -> Source[Any]:
+        """For the runtime: return a copy that enforces a limit for each key. Raises `ValueError` unless it is fair."""
         if not self.table.fair:
             instead = " instead of ordered=True" if self.table.ordered else ""
             raise ValueError(
@@ -283,10 +287,11 @@ class SqlQueue(Source[R]):
         limited._key_limit = KeyLimit(limit, keys_table(tables))  # noqa: SLF001 -- the same class
         return limited
 
-    def _in_sets(self) -> InSets | None:
+    def in_sets(self) -> InSets | None:
+        """For the runtime: return the part that this queue takes in job sets, if any."""
         if not takes_part_in_sets(self.table):
             return None
-        return InSets(set_store(self._database, self.table.name), roles_in_sets(self.table))
+        return InSets(set_store(self._database, self.table.name), self.set_roles)
 
     def _first_warning(self, subject: str) -> bool:
         """Return True only the first time that any link of this queue is about to warn of a subject."""
@@ -322,7 +327,8 @@ class SqlQueue(Source[R]):
             return super().with_failure_record(plan, failure)
         return attrs.evolve(plan, verb=sql.RecordFailure(failure, plan.verb))
 
-    def _with_retry_cause(self, plan: Plan[Any], failure: FailureRecord) -> Plan[sql.SettlementAction]:
+    def with_retry_cause(self, plan: Plan[Any], failure: FailureRecord) -> Plan[sql.SettlementAction]:
+        """For the runtime: make a retry's plan store `failure` in the row's headers, if they can be written."""
         prepared = self._prepared
         if prepared is None or prepared.statements.headers is None or not prepared.may_write_headers:
             return plan
@@ -377,7 +383,7 @@ class SqlQueue(Source[R]):
             self._database.moved_to.add(self._database.identify(to, None))
 
     def review_handler(self, handler: object, limit: int, size: int) -> None:
-        """For `actors.admin.check`: warn if a handler's code names `transaction`, which would raise. Does no I/O.
+        """For the runtime: warn if a handler's code names `transaction`, which would raise. Does no I/O.
 
         Args:
             handler: The subscription's handler.

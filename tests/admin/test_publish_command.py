@@ -292,7 +292,7 @@ def test_the_report_is_true_and_its_advice_publishes_the_rest(publish, monkeypat
         patch.setattr("actors.admin.passes._TIME_TO_FINISH", 0 if fault == "silence" else PATIENCE)
         patch.setattr("actors.cli.terminal.Terminal.note", lambda *_, **__: signalled.set())
         patch.setattr(MemoryPublisher, "send", lambda publisher, message: faulty(publisher, [message]))
-        patch.setattr(MemoryPublisher, "_start_publish", start)
+        patch.setattr(MemoryPublisher, "start_publish", start)
         patch.setattr(MemoryPublisher, "publish_many", faulty if atomic else Publisher.publish_many)
         report = json.loads(publish("-s plain - --json", code, stdin).stdout)
 

@@ -16,10 +16,10 @@ import trio.testing
 
 from actors import App, Job, Limit, Subscription
 from actors.runtime import running_subscriptions
+from links.abc import DEFAULT_LIMITS
 from links.errors import LinkBroken
-from links.limit_store import LocalLimitStore
+from links.local_limits import LocalLimitStore
 from links.memory import MemoryBroker
-from links.runtime import DEFAULT_LIMITS, limit_store_of
 from links.sql import SqlBroker
 from settlement import Breaker, DeadLetter, RetryAfter
 from settlement.shares import EXPIRY, LimitUse
@@ -44,7 +44,7 @@ class Fleet:
 
     def __init__(self, workers=3):
         self.broker = MemoryBroker()
-        self.store = limit_store_of(self.broker, DEFAULT_LIMITS)
+        self.store = self.broker.limit_store(DEFAULT_LIMITS)
         self.apps = [App(self.broker) for _ in range(workers)]
         self.runtimes = []
         self.starts = []
@@ -542,7 +542,7 @@ async def test_the_suspect_of_a_crash_waits_for_the_limit_without_being_released
 async def test_a_drain_gives_each_slot_back_as_its_call_ends(autojump_clock):
     limit = Limit("two", concurrency=2)
     app = App(MemoryBroker())
-    store = limit_store_of(app.broker, DEFAULT_LIMITS)
+    store = app.broker.limit_store(DEFAULT_LIMITS)
 
     @app.handle(A, concurrency=4, limited_by=limit)
     async def take(delivery):
@@ -583,7 +583,7 @@ async def test_nothing_starts_or_fails_while_the_store_is_down(renewals, autojum
 @pytest.mark.parametrize("ending", ["within", "drain", "failed link"])
 async def test_a_thread_keeps_its_slot_until_it_ends(ending):
     app = App(MemoryBroker(), grace=0)
-    store = limit_store_of(app.broker, DEFAULT_LIMITS)
+    store = app.broker.limit_store(DEFAULT_LIMITS)
     calls = []
     may_end = threading.Event()
 

@@ -14,7 +14,6 @@ from actors import App, Job, Limit
 from links.memory import MemoryBroker
 from links.memory.fair_link import FairLink
 from links.memory.log import replay
-from links.runtime import queues_for_test, with_key_limit
 from settlement import OutgoingMessage, RetryAfter
 from settlement.memory import PutBack
 from tests.support.keyed_jobs import MissedTurns
@@ -76,7 +75,7 @@ def names(found):
 
 def fair(broker, limit=None, lease=None):
     source = broker.job_queue("sync", None, fair=True, lease=lease).source
-    return source if limit is None else with_key_limit(source, "sync", limit, "job_limits")
+    return source if limit is None else source.with_key_limit("sync", limit, "job_limits")
 
 
 async def available(link, room=100):
@@ -303,7 +302,7 @@ async def test_the_longest_slow_down_holds_back_its_key_alone(autojump_clock):
 
 async def test_a_test_counts_no_held_back_message_as_work_and_can_skip_a_slow_down(autojump_clock):
     broker = MemoryBroker()
-    tested = queues_for_test(broker)
+    tested = broker.queues_for_test()
     source = fair(broker, ONE)
     fill(broker, "a1 a2")
     async with broker.connect(), attached(source) as link:

@@ -8,7 +8,7 @@ import trio
 
 from actors import Limit
 from links.errors import LinkBroken
-from links.limit_store import LocalLimitStore
+from links.local_limits import LocalLimitStore
 from links.memory import MemoryBroker
 from tests.support.chromium import render
 from tests.support.keyed_jobs import NEVER

@@ -568,7 +568,7 @@ async def run_now(world: World, step: Any) -> None:
 async def cancel_set(world: World, step: Any) -> None:
     async def run(broker: Client) -> None:
         before = {*world.stored}
-        await actors.admin.JobSet(broker._set_store(), step.name).cancel()
+        await actors.admin.JobSet(broker.set_store(), step.name).cancel()
         if not broker.crashed:
             world.notify("cancel", step.name, before)
 

@@ -8,10 +8,9 @@ import trio
 
 from actors.subscription import Limiting
 from links.errors import ConnectionBroken
-from links.limit_store import LocalLimitStore, Renewal
-from links.runtime import with_key_limit
+from links.local_limits import LocalLimitStore
 from settlement.limits import Limit
-from settlement.shares import Request
+from settlement.shares import Renewal, Request
 from tests.simulation.server import Client
 from tests.support.memory_outages import UNREACHABLE
 
@@ -49,5 +48,5 @@ def limited(kind: type, source: Any, job: str, limits: dict[str, Any]) -> tuple[
     if limiting.shared:
         limiting = Limiting(limiting.limits, SharedStore(source.broker))
     if "tenant" in limits:
-        source = with_key_limit(source, job, declared("tenant", limits["tenant"]), "limits")
+        source = source.with_key_limit(job, declared("tenant", limits["tenant"]), "limits")
     return type("LimitedJob", (kind,), {"limiting": limiting}), source

@@ -273,7 +273,7 @@ class SlowDown:
 
 def part_in_sets(broker: Client, queue: str) -> Any:
     """Return what `MemoryBroker.job_queue` gives to the source of a job that takes part in sets."""
-    return broker.job_queue(queue, None, member=True, closing=queue == CLOSING_QUEUE).source._in_sets()
+    return broker.job_queue(queue, None, member=True, closing=queue == CLOSING_QUEUE).source.in_sets()
 
 
 class World:

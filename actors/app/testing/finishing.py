@@ -16,8 +16,7 @@ from actors.reporting.frozen_clock import FROZEN_CLOCK, is_clock_frozen, time_li
 from actors.running_subscription import RunningSubscription
 from actors.runtime import Runtime, running_subscriptions
 from actors.subscription import BatchSubscription, in_flight_limit
-from links.runtime import TestedQueues
-from links.set_store import in_sets
+from links.abc import TestedQueues
 from settlement.ledger import Ledger
 
 _CHECK_INTERVAL: Final = 0.01
@@ -39,7 +38,7 @@ class Finisher:
         self._queues = queues
         self._jobs = running_subscriptions(runtime)
         self._sources = [job.source for job in self._jobs]
-        self._set_stores = {part.store for part in map(in_sets, self._sources) if part is not None}
+        self._set_stores = {part.store for source in self._sources if (part := source.in_sets()) is not None}
         self._skipped = 0.0
         """The seconds by which virtual time is ahead of trio's clock."""
         self._batches_due: dict[RunningSubscription, float] = {}

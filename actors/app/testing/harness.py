@@ -25,8 +25,8 @@ from actors.app.testing.tested_app import AppTest, BlockingAppTest, has_waited, 
 from actors.events import Event, Observer, Recorded
 from actors.runtime import Runtime
 from links.abc import Broker
+from links.either_loop import current_loop
 from links.job import Job
-from links.runtime import current_loop
 
 if TYPE_CHECKING:
     from actors.app.testing.crash.run import CrashPoint, Run

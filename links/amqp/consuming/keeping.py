@@ -103,7 +103,7 @@ class CopyPublisher(AmqpPublisher):
     async def start(self, message: OutgoingMessage) -> Confirmation:
         """Send a durable copy without waiting for its confirmation. Cancellation: it is not sent."""
         await self._refuse_if_blocked()
-        return await self._start_publish(attrs.evolve(message, durable=True))
+        return await self.start_publish(attrs.evolve(message, durable=True))
 
     async def _refuse_if_blocked(self) -> None:
         """Raise `PublishNotAccepted` if RabbitMQ has an alarm, or if ActiveMQ gives the sender link no credit.

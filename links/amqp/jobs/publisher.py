@@ -95,12 +95,13 @@ class JobPublisher(AmqpPublisher):
         except _Unsupported as error:
             raise ValueError(str(error)) from None
 
-    async def _start_publish(self, message: OutgoingMessage) -> Confirmation:
+    async def start_publish(self, message: OutgoingMessage) -> Confirmation:
+        """For the runtime: check a message's options, and send it as durable. Cancellation: it may have been sent."""
         if message.deliver_after is not None or message.priority is not None:
             message = await self._checked(message)
         elif message.key is not None and not self._broker.connection_count:
             await self._broker.until_up()  # How a key is encoded depends on the broker.
-        confirmation = await super()._start_publish(attrs.evolve(message, durable=True))
+        confirmation = await super().start_publish(attrs.evolve(message, durable=True))
         if not self._is_reviewed:
             self._is_reviewed = True
             queue = self._broker.connection.destination(self.address)  # Attaching the link has looked it up.

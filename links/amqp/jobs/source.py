@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 
 import attrs
 
-from links.abc import Link, Lost, Received
+from links.abc import READING_POLICY, Link, Lost, Received
 from links.amqp.addresses import Queue
 from links.amqp.connections.connection import AmqpConnection
 from links.amqp.consuming.advice import early_cause, held_delay_warning, is_broker_j
@@ -34,7 +34,6 @@ from links.amqp.wire.sections import was_acquired
 from links.base.publishing import Confirmation
 from links.due_times import DueTimes
 from links.errors import LinkBroken, LinkRefused, PublishNotAccepted
-from links.runtime import READING_POLICY
 from settlement.amqp import Accepted, Delays, Kept, SettlementAction
 from settlement.amqp_jobs import Waiting, copy_due_in, decide_early, kept_by_link
 from settlement.delays import Hold, Native, Scheduled
@@ -101,7 +100,7 @@ class JobSource(AmqpSource):
         self._within = 0.0
         """The time limit of the job's handler, in seconds, or 0 if it has none."""
 
-    def _check_within(self, within: float) -> None:
+    def check_within(self, within: float) -> None:
         """Accept any time limit, because the link asks for a consumer timeout that covers it."""
         self._within = max(self._within, within)
 

@@ -34,14 +34,13 @@ from typing import Any, Final, NoReturn
 
 import trio
 
-from links.abc import Link, Received, Settlement, Verdict, log, log_fields
+from links.abc import LINK, Link, Received, Settlement, Verdict, log, log_fields
 from links.errors import ConnectionBroken, LeaseLost, LinkError, NotApplied, OperationFailed
 from links.pubsub.connections.connection import PubSubConnection
 from links.pubsub.consuming.ack_batcher import AckBatcher
 from links.pubsub.consuming.flow_control import FlowControl
 from links.pubsub.consuming.outstanding import MessageState, Outstanding
 from links.pubsub.consuming.reader import Reader
-from links.runtime import LINK
 from settlement.prefetch import HORIZON
 from settlement.pubsub import Acknowledge
 

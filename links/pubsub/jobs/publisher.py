@@ -81,7 +81,7 @@ class JobPublisher(PubSubPublisher):
             if message.deliver_after is None:  # Going through `super().send` is measurably slower.
                 confirmation = await self._start_now(message)
             else:
-                confirmation = await self._start_publish(message)
+                confirmation = await self.start_publish(message)
             return await confirmation()
         except PublishNotAccepted as error:
             self._note_refusal(error)
@@ -98,9 +98,9 @@ class JobPublisher(PubSubPublisher):
             self._note_refusal(error)
             raise
 
-    _start_now = PubSubPublisher._start_publish  # noqa: SLF001 -- the base class's own method
+    _start_now = PubSubPublisher.start_publish
 
-    async def _start_publish(self, message: OutgoingMessage) -> Callable[[], Awaitable[str]]:
+    async def start_publish(self, message: OutgoingMessage) -> Callable[[], Awaitable[str]]:
         """Send a message to the job's topic or, if it is delayed, to the wait topic. Cancellation: it may be sent."""
         if message.deliver_after is None:
             return await self._start_now(message)

@@ -143,7 +143,8 @@ class JobSource(PubSubSource):
         waiting = None if type(outcome) is Ack else self._waiting(delivery)
         return decide(outcome, delivery, self._facts, policy, topic, retry_policy=self._retry_policy, waiting=waiting)
 
-    def _unpublished(self, plan: Plan[Any], delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
+    def unpublished(self, plan: Plan[Any], delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
+        """For the runtime: return the plan for a dead letter that could not be published."""
         if isinstance(plan.instead, Keep) and self.wait_topic is not None:
             problem = self.wait_topic.retry_problem
             if problem is not None:
@@ -364,7 +365,8 @@ class JobSource(PubSubSource):
         """Raise `ValueError` if Pub/Sub cannot enforce a job's policy. `max_attempts` need not be 5 to 100."""
         super().check(_for_pubsub(policy))
 
-    def _check_within(self, within: float) -> None:
+    def check_within(self, within: float) -> None:
+        """For the runtime: raise `ValueError` if `max_lease` would cancel a handler before `within` seconds."""
         if within > self._facts.max_lease:
             raise ValueError(
                 f"within={within:g} cannot be honored, because a handler of {self.name!r} is cancelled after "

@@ -112,7 +112,7 @@ class WaitTopic(CopyPublisher):
         """
         if self.retry_problem is not None:
             raise PublishNotAccepted(self.retry_problem)
-        confirmation = await self._start_publish(message)
+        confirmation = await self.start_publish(message)
 
         async def confirmed() -> str:
             try:

@@ -9,8 +9,8 @@ from uuid import UUID
 from links.sql.model.schema import Column
 from links.sql.model.statements import Statements, all_of, null_or_past, parked
 from links.sql.tables.table import keys_take_turns
-from links.waiting import JOB_STATES, JobQuery
 from settlement.sql import CAUSE_HEADER
+from settlement.waiting import JOB_STATES, JobQuery
 
 _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
 _INTEGER_LIMIT: Final = 2**63

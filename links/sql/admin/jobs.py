@@ -16,6 +16,7 @@ from typing import Any, Final, cast
 
 import attrs
 
+from links.abc import JobBrowser
 from links.errors import NotApplied
 from links.sql.admin.browser import Rows
 from links.sql.admin.job_conditions import JobConditions
@@ -23,19 +24,18 @@ from links.sql.model.codec import RowReader, name_of, priority_number, retry_fai
 from links.sql.model.schema import Column
 from links.sql.model.session import Failure, NoRowsAffected, Session, StatementFailed
 from links.sql.model.statements import Statements, all_of
-from links.waiting import (
+from settlement.policy import Policy
+from settlement.waiting import (
     EARLIEST_REAL_TIME,
     IS_CONTENDED,
     IS_GONE,
     IS_RUNNING,
     JOB_STATES,
-    JobBrowser,
     JobChange,
     JobQuery,
     WaitingJob,
     latest_failure,
 )
-from settlement.policy import Policy
 
 _STRETCH: Final = 10_000
 """The most rows that one statement examines."""

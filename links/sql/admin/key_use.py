@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from links.key_use import KeysUse
 from links.sql.model.ddl import LIMIT_KEY, LIMIT_NEXT_AT
 from links.sql.model.key_limit_statements import KeyLimitStatements
 from links.sql.model.key_statements import KeyStatements
 from links.sql.model.session import Session
 from links.sql.model.statements import Statements
+from settlement.key_limits import KeysUse
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 

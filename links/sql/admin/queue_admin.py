@@ -7,8 +7,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Final, NoReturn, cast
 
-from links.abc import Browser, Depth, Publisher, QueueAdmin, Received, Source
-from links.key_use import HasKeyLimits, KeysUse
+from links.abc import Browser, Depth, JobBrowser, Publisher, QueueAdmin, Received, Source
 from links.sql.admin.browser import DeadRow, Rows, TableBrowser
 from links.sql.admin.jobs import TableJobs
 from links.sql.admin.key_use import read_keys_use
@@ -20,12 +19,13 @@ from links.sql.queue import SqlQueue, key_limit_of, options_of
 from links.sql.schemas.validate import CREATE_OWN_TABLE, Validator
 from links.sql.tables.table import split_name
 from links.sql.writing.row_replay import restore_row
-from links.waiting import HasWaitingJobs, JobBrowser, JobChange, JobQuery, no_finished_jobs
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.failures import FAILURE_HEADERS
+from settlement.key_limits import KeysUse
 from settlement.limits import Limit
 from settlement.policy import Policy
 from settlement.sql import CAUSE_HEADER, ID_HEADER, AdvisoryLock, RowLock
+from settlement.waiting import JobChange, JobQuery, no_finished_jobs
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -40,8 +40,10 @@ class _Reads(Statements[Any]):
         raise NotImplementedError
 
 
-class TableAdmin(Rows, HasWaitingJobs, HasKeyLimits):
+class TableAdmin(Rows):
     """The `QueueAdmin` of a table or group, with which operators count, browse and replay its rows."""
+
+    browses_jobs = True
 
     def __init__(self, queue: Source[Any] | Publisher, to: SqlPublisher, custom: Collection[str] = ()) -> None:
         super().__init__(queue)

@@ -13,8 +13,8 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 
 import trio
 
+from links.base.cleanup import cleaning_up
 from links.errors import ConnectionBroken, TransactionUsageError
-from links.runtime import cleaning_up
 from links.sql.connections.forking import OPEN_SESSIONS
 from links.sql.model.session import (
     Busy,

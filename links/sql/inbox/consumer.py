@@ -24,8 +24,9 @@ from typing import Any, Final, cast
 import trio
 
 from links.abc import Source, log, log_fields
+from links.base.cleanup import CleanupLimit
 from links.errors import LinkError, LinkRefused, OperationFailed, TransactionEnded
-from links.runtime import PROBLEMS, CleanupLimit, keep_open
+from links.runtime import PROBLEMS, keep_open
 from links.sql.broker import SqlBroker
 from links.sql.connections.transactions import End, Transaction
 from links.sql.consuming.handler_transactions import (

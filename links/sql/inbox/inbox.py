@@ -12,7 +12,8 @@ from functools import partial, wraps
 from typing import Any, TypeAlias, TypeVar, overload
 
 from links.abc import Source
-from links.runtime import redirected, resources_of, trio_function, with_resources
+from links.base.replacing import redirected
+from links.runtime import resources_of, trio_function, with_resources
 from links.sql.broker import SqlBroker
 from links.sql.inbox.consumer import Consumer
 from links.sql.model.arguments import check_handler, check_name

@@ -18,9 +18,8 @@ from typing import Any, Final, TypeVar
 
 import trio
 
-from links.abc import Received, Settlement, Verdict
+from links.abc import LINK, Received, Settlement, Verdict
 from links.errors import ConnectionBroken, LeaseLost
-from links.runtime import LINK
 from links.sql.connections.shared import Connections
 from links.sql.connections.submissions import Submission
 from links.sql.consuming.claim_sizes import is_timeout
@@ -239,7 +238,7 @@ class LeaseLink(SqlLink[R]):
             self._watches_ahead = True
             self._submissions.executor.call_later(self._store.duration / _AHEAD_CHECKS, look)
 
-    def _claim_only_when_asked(self) -> None:
+    def claim_only_when_asked(self) -> None:
         self._claims_ahead = False
 
     def _new_claim(self, limit: int) -> Claim:
@@ -476,7 +475,7 @@ class LeaseLink(SqlLink[R]):
             self._delete_if_cancelled(each.received for each, verdict in pairs if isinstance(verdict, LeaseLost))
         return verdicts
 
-    def _work_has_stopped(self, received: Received[R]) -> None:
+    def work_has_stopped(self, received: Received[R]) -> None:
         if self._has_members and received not in self._rows:
             self._delete_if_cancelled([received])
 

@@ -9,8 +9,8 @@ from typing import Any, Final, Protocol, TypeVar
 
 import trio
 
+from links.base.cleanup import cleaning_up
 from links.errors import ConnectionBroken, LeaseLost, LinkRefused, NotApplied, OperationFailed, SettlementUnknown
-from links.runtime import cleaning_up
 from links.sql.connections.connector import Connector
 from links.sql.connections.executor import Executor
 from links.sql.connections.pool import Pool

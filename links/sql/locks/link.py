@@ -30,7 +30,7 @@ from typing import Any, Final, TypeVar
 
 import trio
 
-from links.abc import Lost, Received, Settlement, Verdict, log, log_fields
+from links.abc import LINK, Lost, Received, Settlement, Verdict, log, log_fields
 from links.errors import (
     ConnectionBroken,
     LeaseLost,
@@ -38,7 +38,6 @@ from links.errors import (
     LinkError,
     SettlementUnknown,
 )
-from links.runtime import LINK
 from links.sql.consuming.claims import ClaimRequest, ClaimResult
 from links.sql.consuming.handler_transactions import (
     INCOMPLETE,

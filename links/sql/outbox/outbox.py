@@ -17,8 +17,9 @@ from typing import Any, Final, TypeVar, overload
 import trio
 
 from links.abc import Publisher, log
+from links.either_loop import on_either_loop
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, OperationFailed, PublishNotAccepted
-from links.runtime import on_either_loop, trio_function
+from links.runtime import trio_function
 from links.sql.broker import SqlBroker
 from links.sql.connections.mutexes import OutboxMutex
 from links.sql.inserting import application_row, check_style, insert_row

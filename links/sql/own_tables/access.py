@@ -9,8 +9,9 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 import trio
 
+from links.base.replacing import check_not_replaced
+from links.either_loop import call_under_trio
 from links.errors import LinkBroken
-from links.runtime import call_under_trio, check_not_replaced, using
 from links.sql.database import Database
 from links.sql.model.ddl import Ddl
 from links.sql.model.session import Session
@@ -72,7 +73,7 @@ class TableAccess(Generic[S]):
             # The database's own limit for a locked table must pass first, because its error says more.
             with _within(2 * TIMING.statement, f"{doing}: {broker.name} did not respond"):
                 connecting = _within(TIMING.statement, f"{doing}: {broker.name} did not reconnect")
-                async with using(broker, _CLOSE_TIMEOUT, connecting):
+                async with broker.shared_connection.visit(_CLOSE_TIMEOUT, connecting):
                     return await database.call(partial(function, table), doing, idempotent=idempotent, table=self._name)
 
         return await call_under_trio(broker, call)

@@ -16,13 +16,12 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from links.errors import LinkRefused
-from links.limit_store import Renewal
 from links.sql.model.ddl import LIMIT_KEEP_UNTIL, LIMIT_NAME, LIMIT_STATE, LIMIT_VERSION
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Session, as_text
 from links.sql.own_tables.base import OwnTable, insert_unless_present
 from settlement.limits import Limit
-from settlement.shares import EXPIRY, LimitUse, Request, State, decode, encode, renew, use_of
+from settlement.shares import EXPIRY, LimitUse, Renewal, Request, State, decode, encode, renew, use_of
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 

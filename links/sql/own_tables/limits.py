@@ -7,8 +7,7 @@ from typing import Any, Final
 
 import trio
 
-from links.abc import Broker
-from links.limit_store import LimitStore, LimitTables, Renewal
+from links.abc import Broker, LimitStore, LimitTables
 from links.sql.database import Database
 from links.sql.model.ddl import Ddl, keys_table
 from links.sql.own_tables.access import TableAccess, ddl_of, declare_in
@@ -16,7 +15,7 @@ from links.sql.own_tables.limit_rows import Asked, LimitRows
 from links.sql.tables.layout import Layout
 from links.sql.tables.table import split_name
 from settlement.limits import Limit
-from settlement.shares import LimitUse, Request
+from settlement.shares import LimitUse, Renewal, Request
 
 _MAX_NAME: Final = 63
 """The most bytes that every database allows in a table's name."""
@@ -44,6 +43,11 @@ class Limits(LimitTables):
 
     def __repr__(self) -> str:
         return f"<Limits in {self.name!r} on {self.broker.name}>"
+
+    @property
+    def store(self) -> LimitStore:
+        """For the runtime: the store that keeps the limits in these tables."""
+        return self._store
 
     def ddl(self, dialect: str) -> str:
         """Generate the SQL that creates both tables, unless they exist.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import Any
 
-from links.abc import Broker
+from links.abc import Broker, PauseTable
 from links.job import Job
 from links.sql.database import Database
 from links.sql.model.ddl import Ddl
@@ -17,7 +17,7 @@ from links.sql.tables.table import split_name
 from links.sql.writing.inbox_ids import text_problem
 
 
-class Pauses:
+class Pauses(PauseTable):
     """A table of the jobs that are paused in every worker. Get one from `SqlBroker.pauses`, and pass it to `App`.
 
     The async methods work under trio and under asyncio, whether the broker is open or not. They raise `LinkRefused` if

@@ -22,8 +22,8 @@ from psycopg.pq.abc import PGconn
 from psycopg.rows import TupleRow, tuple_row
 
 from links.abc import log
+from links.base.cleanup import cleaning_up
 from links.errors import TransactionUsageError
-from links.runtime import cleaning_up
 from links.sql.connections.runner import BlockScoped, Mutex, Runner, used_outside_block
 from links.sql.connections.sockets import readable
 from links.sql.model.session import EXPLICIT_TRANSACTION

@@ -9,9 +9,8 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
-from links.abc import Source
+from links.abc import SetStore, Source
 from links.errors import LinkError, LinkRefused, OperationFailed
-from links.set_store import Deletion, SetProgress, SetStore
 from links.sql.connections.submissions import Call
 from links.sql.database import Database
 from links.sql.model.codec import name_of
@@ -23,6 +22,7 @@ from links.sql.sets.statements import AT_ONCE, LIST_HAS_GROWN, Listed, SetStatem
 from links.sql.sets.tables import has_reappeared, read_statements
 from links.sql.tables.table import Table, split_name
 from settlement.delivery import Delivery
+from settlement.sets import Deletion, SetProgress
 
 T = TypeVar("T")
 _TRIES: Final = 10

@@ -8,8 +8,8 @@ from typing import Final, cast
 
 import trio
 
+from links.base.cleanup import cleaning_up
 from links.errors import LinkError
-from links.runtime import cleaning_up
 from links.sql.connections.notifier import Consumers, Notifier
 from links.sql.dialect import Dialect
 from links.sql.model.session import SessionError

@@ -24,7 +24,7 @@ from links.sql.admin.job_conditions import JobConditions
 from links.sql.admin.jobs import TableJobs
 from links.sql.model.session import Session
 from links.sql.model.statements import Statements, all_of, null_or_past, parked
-from links.waiting import JobChange, JobQuery
+from settlement.waiting import JobChange, JobQuery
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 

@@ -1,4 +1,4 @@
-"""What `App.testing` needs from queue tables. See `links.runtime.TestedQueues` for the methods."""
+"""What `App.testing` needs from queue tables."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, Final, cast
 
 import trio
 
-from links.abc import QueueAdmin, Source
+from links.abc import QueueAdmin, Source, TestedQueues
 from links.sql.admin.create import run_alone
 from links.sql.admin.jobs import TableJobs
 from links.sql.admin.queue_admin import TableAdmin
@@ -20,10 +20,10 @@ from links.sql.model.session import Session
 from links.sql.model.statements import Statements, all_of
 from links.sql.queue import SqlQueue, key_limit_of, options_of
 from links.sql.testing.delays import ALL_JOBS, TableDelays
-from links.waiting import EARLIEST_REAL_TIME, WaitingJob
 from settlement.delivery import Delivery
 from settlement.failures import FailureRecord
 from settlement.policy import Policy
+from settlement.waiting import EARLIEST_REAL_TIME, WaitingJob
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -31,7 +31,7 @@ _POLL_INTERVAL: Final = 0.05
 """The seconds between polls in a test, which should not wait long after an `insert` through its own connection."""
 
 
-class TestedTables:
+class TestedTables(TestedQueues):
     """The queue tables of a `SqlBroker`, as a test sees them. `admin` and `queue` are that broker's methods."""
 
     def __init__(self, admin: Callable[[Source[Any]], QueueAdmin], queue: Callable[..., SqlQueue[Any]]) -> None:

@@ -158,7 +158,7 @@ async def test_a_job_that_moves_while_the_tables_are_read_is_not_missed(broker, 
         async with transaction(delivery) as connection:
             await insert(connection, FIRST, 1, delay=HOUR)
 
-    tables = type(broker._queues_for_test())
+    tables = type(broker.queues_for_test())
     has_work = tables.has_work
 
     async def run_a_job_first(self, source, held):

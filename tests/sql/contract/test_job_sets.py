@@ -10,7 +10,6 @@ import trio
 from actors import App, Job, Limit
 from actors.admin import Filter, SetProgress
 from links.errors import LinkRefused, PublishNotAccepted
-from links.set_store import in_sets
 from links.sql import SqlBroker, Table, insert, insert_many, transaction
 from links.sql.model.timing import TIMING
 from links.sql.sets.store import SqlSetStore
@@ -159,7 +158,7 @@ async def test_a_member_that_keeps_moving_between_two_tables_is_never_missed(sit
                 stop.wait(0.001)  # SQLite would let nobody else write.
 
     broker = site.broker()
-    store = in_sets(broker.job_queue(CLOSE.name, None, closing=True).source).store
+    store = broker.job_queue(CLOSE.name, None, closing=True).source.in_sets().store
     async with broker.connect(), trio.open_nursery() as nursery:
         nursery.start_soon(trio.to_thread.run_sync, move)
         try:

@@ -11,7 +11,6 @@ import trio
 
 from actors import App, Job, Limit
 from links.errors import LinkRefused
-from links.runtime import with_key_limit
 from links.sql import SqlBroker
 from links.sql.connections.submissions import Call, Submission
 from links.sql.consuming.claims import ClaimRequest
@@ -94,7 +93,7 @@ async def add_keys_that_wait(site, count):
 
 
 def limited_link(site, limit):
-    return linked(with_key_limit(site.broker().queue(WORK), "work", limit, "job_limits"))
+    return linked(site.broker().queue(WORK).with_key_limit("work", limit, "job_limits"))
 
 
 def set_leases(site, seconds, *ids):

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from actors import App, Job
+from links.base.cleanup import cleaning_up
 from links.memory import MemoryBroker
-from links.runtime import cleaning_up
 from links.sql import SqlBroker, transaction
 from links.sql.model.timing import TIMING
 from settlement import Retry

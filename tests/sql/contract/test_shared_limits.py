@@ -11,7 +11,6 @@ from actors import App, Job, Limit
 from actors.events import Disconnected
 from links.errors import LinkRefused
 from links.memory import MemoryBroker
-from links.runtime import store_behind
 from links.sql import SqlBroker
 from links.sql.leases.link import LeaseLink
 from links.sql.own_tables import limit_rows
@@ -37,7 +36,7 @@ def worker(database, handler=lambda _: None, *, broker=None, **options):
 
 
 async def use_of(site):
-    return (await store_behind(site.broker().limits()).use()).get(VENDOR.name, LimitUse())
+    return (await site.broker().limits().store.use()).get(VENDOR.name, LimitUse())
 
 
 @everywhere
@@ -79,7 +78,7 @@ async def test_of_simultaneous_renewals_none_is_lost(site, has_lost_often, monke
         async with broker.connect():
             for job in range(5):
                 wishes = {f"{process}/{job}": Wish(in_use=1)}
-                await store_behind(broker.limits()).renew(VENDOR, Request(wishes))
+                await broker.limits().store.renew(VENDOR, Request(wishes))
 
     async with trio.open_nursery() as nursery:
         for process in range(3):
@@ -97,7 +96,7 @@ async def test_the_time_of_a_renewals_reading_lies_between_the_two_that_it_repor
     monkeypatch.setattr(
         limit_rows.LimitRows, "_decoded", lambda *args: read_at.append(clock.current_time()) or decoded(*args)
     )
-    store = store_behind(broker.limits())
+    store = broker.limits().store
 
     async with broker.connect():
         await store.renew(VENDOR, Request({}))
@@ -124,7 +123,7 @@ async def test_a_slow_down_is_stored_by_the_databases_clock_and_only_unused_limi
 async def test_the_manuals_way_to_end_a_slow_down_leaves_running_calls_their_slots(site):
     limit = Limit("crm", concurrency=3)
     broker = site.broker()
-    store = store_behind(broker.limits())
+    store = broker.limits().store
     app = App(broker, grace=0)
     calls = []
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 from actors.app.testing.crash.calls import Crash, HandlerCall
 from actors.app.testing.crash.own_code import OwnCode, is_library
 from actors.app.testing.crash.steps import Kind, Steps, steps_of, understands_this_python
-from links.runtime import current_loop
+from links.either_loop import current_loop
 from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter
 
 _MONITORING: Final[Any] = getattr(sys, "monitoring", None)

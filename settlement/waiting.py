@@ -1,12 +1,11 @@
-"""What `actors.admin.Jobs` needs from a transport whose waiting messages can be read without receiving them."""
+"""The values with which operators select, read and change the jobs that wait in a queue."""
 
 from __future__ import annotations
 
 import enum
-from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from datetime import UTC, datetime
-from typing import Any, Final, Literal, TypeAlias, get_args
+from typing import Final, Literal, TypeAlias, get_args
 
 import attrs
 
@@ -115,53 +114,3 @@ class JobChange(enum.Enum):
 IS_RUNNING: Final = "it is running"
 IS_GONE: Final = "it has run or was removed meanwhile"
 IS_CONTENDED: Final = "it has changed meanwhile, or a worker or another transaction has locked it; try again"
-
-
-class JobBrowser(ABC):
-    """One pass over the unfinished jobs of a queue, in the order of their ids. It ends even if more keep arriving.
-
-    The methods exchange ids in the transport's own type. Cancelling one that only reads has no effect on the queue.
-
-    Attributes:
-        total: How many jobs the pass had to examine when it began.
-        passed_over: How many of them `find` has left out so far, because they do not meet the query.
-        is_exact: Whether `find` and `change` apply the whole query. If not, the caller must load and check each job.
-        blocks_writers: Whether nobody else can write during `change`, so that the caller should pause between calls.
-        incomplete: Why the pass may miss jobs, or None.
-    """
-
-    total = 0
-    passed_over = 0
-    is_exact = False
-    blocks_writers = False
-    incomplete: str | None = None
-
-    @abstractmethod
-    async def find(self, most: int) -> Sequence[Any] | None:
-        """Return the ids of the next jobs that may meet the query, or None at the end. An empty list is not the end."""
-
-    @abstractmethod
-    async def load(self, ids: Sequence[Any]) -> Mapping[Any, WaitingJob]:
-        """Read the jobs with these ids, and leave out any that have finished."""
-
-    @abstractmethod
-    async def change(
-        self, change: JobChange, ids: Sequence[Any], seen: Mapping[Any, WaitingJob], *, dry_run: bool
-    ) -> Mapping[Any, str]:
-        """Change jobs in one transaction, and return the reason for each that was left out.
-
-        `seen` has what `load` returned, if it was called. A job that differs from that by now is left out. `NotApplied`
-        means that none was changed. Cancellation: the transaction may or may not commit.
-        """
-
-    def name(self, job_id: Any) -> str:
-        """Convert one of the transport's ids to a `WaitingJob.id`."""
-        return str(job_id)
-
-
-class HasWaitingJobs(ABC):
-    """A further base class for the `QueueAdmin` of a queue that can be read without side effects."""
-
-    @abstractmethod
-    async def browse_jobs(self, query: JobQuery, change: JobChange | None) -> JobBrowser:
-        """Start a pass. Raises `ValueError` if the query or the change cannot apply to this queue."""
