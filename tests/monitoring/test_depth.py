@@ -15,7 +15,7 @@ from actors.monitoring.status import StatusApp
 from links.abc import Depth, QueueAdmin
 from links.errors import LinkRefused
 from links.memory import MemoryBroker
-from links.sql import SqlBroker, Table
+from links.sql import SqlBroker
 from settlement import DeadLetter, Policy
 from tests.actors.doubles import answers, numbered
 from tests.monitoring.test_status import mounted
@@ -171,7 +171,7 @@ async def test_a_locked_table_does_not_freeze_the_figures_of_another(groups, aut
     broker = Counted(**dict.fromkeys(names, trio.sleep_forever))
     locked = [broker.queue(name) for name in names]
     for queue in locked:
-        queue.table = Table.standard("locked")
+        queue.table_name = "locked"
     subscriptions = [Subscription(queue, answers()) for queue in (*locked, broker.queue("q"))]
     monitors = Monitors()
     async with open_runtime(*subscriptions, instruments=[monitors.metrics]):
