@@ -6,7 +6,7 @@
    breaker may replace.
 2. It asks the transport for the outcome's plan, and adds the record of a failure to it.
 
-Nothing here waits, logs or counts. An option that changes outcomes belongs in `_plan`, through which all of them pass.
+Nothing here waits, logs or counts. An option that changes outcomes belongs here, because every plan is made here.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ import pytest
 import links.abc
 from actors.state import TRANSITIONS
 from tests.support.programs import ROOT
+from tests.support.public_api import PACKAGES
 
 
 def read(name):
@@ -52,12 +53,31 @@ def test_the_reference_describes_every_member(name):
     assert members - described == set()
 
 
-def test_the_picture_has_the_layers_of_the_import_contract():
+def paths_in_tree():
+    tree = read("architecture.md").partition("```text\n")[2].partition("```")[0]
+    paths, parents = [], []
+    for indent, name in re.findall(r"(?m)^( *)(\S+)", tree):
+        parents[len(indent) // 2 :] = [name]
+        paths.append("".join(parents))
+    return paths
+
+
+def test_the_tree_has_every_folder_and_only_paths_that_exist():
+    folders = {
+        f"{path.parent.relative_to(ROOT)}/" for package in PACKAGES for path in (ROOT / package).rglob("__init__.py")
+    }
+    assert {path for path in paths_in_tree() if path.endswith("/")} == folders
+    assert [path for path in paths_in_tree() if not (ROOT / path).exists()] == []
+
+
+@pytest.mark.parametrize("package", ["actors", "links.amqp", "links.pubsub", "links.sql"])
+def test_the_tree_is_in_the_order_of_the_import_contract(package):
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    (layers,) = (each["layers"] for each in contracts if each.get("containers") == ["links.sql"])
-    expected = [", ".join(re.findall(r"\w+", layer)) for layer in layers]
-    assert re.findall(r"<b>(.*?)</b>", read("diagrams/sql-layers.dot")) == expected
-    assert all(f">{layer}<" in read("diagrams/sql-layers.svg") for layer in expected)
+    (layers,) = (each["layers"] for each in contracts if each.get("containers") == [package])
+    layer_of = {name: index for index, layer in enumerate(layers) for name in re.findall(r"\w+", layer)}
+    shown = re.findall(rf"(?m)^{package.replace('.', '/')}/(\w+)(?:/|\.py)$", "\n".join(paths_in_tree()))
+    assert shown
+    assert shown == sorted(shown, key=layer_of.get)
 
 
 def test_the_transport_guide_names_only_members_that_exist():
