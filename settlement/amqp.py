@@ -183,15 +183,6 @@ _REFUSED_RETRY: Plan[SettlementAction] = Plan(FinalStatus.REFUSED, None, notice=
 def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
     """Turn an outcome into a plan, without I/O or side effects.
 
-    Args:
-        outcome: The handler's outcome, or the policy's action after a failure.
-        delivery: The delivery to settle.
-        facts: The settings of the source.
-        policy: The subscription's policy.
-
-    Returns:
-        The settlement action and the steps around it.
-
     Raises:
         ValueError: If `outcome` is `DeadLetter()` and the policy has no `dead_letter`.
     """

@@ -25,12 +25,7 @@ _DECIMAL = re.compile(rb"[0-9]{1,18}")
 def header_count(headers: Mapping[str, bytes], name: str = RETRY_HEADER) -> int:
     """Read the retry count from the headers of a message.
 
-    Args:
-        headers: The message headers.
-        name: The name of the retry-count header.
-
-    Returns:
-        The count, or 0 if the header is missing or is not a decimal ASCII integer of at most 18 digits.
+    The count is 0 if the header is missing, or is not a decimal ASCII integer of at most 18 digits.
     """
     value = headers.get(name)
     if value is None or not _DECIMAL.fullmatch(value):
@@ -39,27 +34,13 @@ def header_count(headers: Mapping[str, bytes], name: str = RETRY_HEADER) -> int:
 
 
 def attempt(copies: int, redeliveries: int | None) -> int:
-    """Compute the attempt number of a delivery.
+    """Compute the attempt number of a delivery, which is 1 for a first delivery.
 
-    Args:
-        copies: The value of the retry-count header.
-        redeliveries: The broker's redelivery count, or None if it reports none.
-
-    Returns:
-        The attempt, which is 1 for a first delivery.
+    `copies` is the value of the retry-count header. `redeliveries` is None if the broker reports no count.
     """
     return copies + (redeliveries or 0) + 1
 
 
 def copied_headers(headers: Mapping[str, bytes], attempt: int, name: str = RETRY_HEADER) -> Mapping[str, bytes]:
-    """Build the headers of a retry copy.
-
-    Args:
-        headers: The headers of the original delivery.
-        attempt: The attempt of the original delivery.
-        name: The name of the retry-count header.
-
-    Returns:
-        A copy of `headers` with the retry count set to `attempt`.
-    """
+    """Return the headers for a retry copy: the original's, with the retry count set to the original's `attempt`."""
     return {**headers, name: b"%d" % attempt}

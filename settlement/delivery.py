@@ -98,15 +98,7 @@ def new_delivery(  # noqa: PLR0917 -- keywords would cost more than setting the 
 
 
 def decoded(delivery: Delivery[Any], message: T) -> Delivery[T]:
-    """Attach a decoded message to a delivery.
-
-    Args:
-        delivery: The delivery as it was received.
-        message: The decoder's result.
-
-    Returns:
-        A new delivery that differs only in `message`.
-    """
+    """Return a copy of a delivery that has the decoded `message`."""
     return new_delivery(
         delivery.body,
         message,
@@ -184,9 +176,6 @@ class OutgoingMessage:
 def check_unique_key(unique_key: object) -> None:
     """Validate a unique key.
 
-    Args:
-        unique_key: The key to validate.
-
     Raises:
         ValueError: If it is not text of 1 to 255 characters that every database can store.
     """
@@ -215,10 +204,7 @@ def _check_exact_text(what: str, text: object) -> None:
 def check_message(message: OutgoingMessage, *, priorities: bool = False, sets: bool = False) -> None:
     """Validate a message. Transports call this before sending.
 
-    Args:
-        message: The message to validate.
-        priorities: Whether the transport supports `priority`.
-        sets: Whether it supports `member_of`.
+    `priorities` and `sets` say whether the transport supports `priority` and `member_of`.
 
     Raises:
         ValueError: If the body, the key or a header has the wrong type, the delay is negative or not finite, or the

@@ -20,15 +20,7 @@ Duration: TypeAlias = float | timedelta
 
 
 def seconds(name: str, value: object, *, zero: bool = True) -> float:
-    """Validate a duration and convert it to seconds.
-
-    Args:
-        name: The argument name to show in the error.
-        value: A number of seconds or a `timedelta`.
-        zero: Whether zero is allowed.
-
-    Returns:
-        The duration in seconds.
+    """Validate a number of seconds or a `timedelta`, and return it in seconds. An error calls the argument `name`.
 
     Raises:
         ValueError: If `value` has another type, is negative or not finite, or is zero when that is not allowed.
@@ -222,12 +214,8 @@ def per_delivery(result: object, count: int) -> Sequence[object]:
 def no_outcome(value: object, name: str | None = None) -> TypeError:
     """Build the error for a handler that returned something other than an outcome.
 
-    Args:
-        value: The handler's return value.
-        name: The name of the subscription or handler, used as a prefix.
-
-    Returns:
-        An error that the runtime treats as if the handler had raised it.
+    The runtime treats the error as if the handler had raised it. Its message starts with `name`, which is that of the
+    subscription or handler.
     """
     prefix = "" if name is None else f"{name}: "
     got = describe_invalid(value, _OUTCOMES)

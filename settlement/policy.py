@@ -17,14 +17,7 @@ from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter, descri
 
 
 def positive(name: str, value: object) -> int:
-    """Validate a positive integer.
-
-    Args:
-        name: The argument name to show in the error.
-        value: The value to validate.
-
-    Returns:
-        `value`, unchanged.
+    """Validate a positive integer, and return it. An error calls the argument `name`.
 
     Raises:
         ValueError: If `value` is not an `int` of at least 1, or is a `bool`.

@@ -83,10 +83,6 @@ class Facts:
 def check(facts: Facts, policy: Policy) -> None:
     """Check that Pub/Sub can enforce a policy.
 
-    Args:
-        facts: The settings of the source.
-        policy: The subscription's policy.
-
     Raises:
         ValueError: If only one of `max_attempts` and `dead_letter` is set, `max_attempts` is outside 5 to 100, or
             `dead_letter` is a publisher rather than a topic name.
@@ -123,16 +119,7 @@ _RETRY: Plan[SettlementAction] = Plan(FinalStatus.RETRIED, Nack())
 
 
 def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
-    """Turn an outcome into a plan, without I/O or side effects.
-
-    Args:
-        outcome: The handler's outcome, or the policy's action after a failure.
-        delivery: The delivery to settle.
-        facts: The settings of the source.
-        policy: The subscription's policy, which must have passed `check`.
-
-    Returns:
-        The settlement action and the steps around it.
+    """Turn an outcome into a plan, without I/O or side effects. The policy must have passed `check`.
 
     Raises:
         ValueError: If `outcome` is `DeadLetter()` and the policy has no `dead_letter`.

@@ -154,13 +154,7 @@ ClaimStrategy: TypeAlias = RowLock | Lease | AdvisoryLock
 
 
 def lease_of(claim: ClaimStrategy) -> float:
-    """Get the duration of a lease.
-
-    Args:
-        claim: The claim strategy.
-
-    Returns:
-        The duration in seconds.
+    """Return the duration of a lease in seconds.
 
     Raises:
         TypeError: If `claim` is not a `Lease`.
@@ -335,10 +329,6 @@ class Facts:
 def check(facts: Facts, policy: Policy) -> None:
     """Check that a queue table can enforce a policy.
 
-    Args:
-        facts: The settings of the source.
-        policy: The subscription's policy.
-
     Raises:
         ValueError: If only one of `max_attempts` and `dead_letter` is set, or `max_attempts` is set and the table has
             no `attempt` column.
@@ -370,16 +360,7 @@ _RETRY_COUNTED: Plan[SettlementAction] = Plan(FinalStatus.RETRIED, PutBack(count
 
 
 def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
-    """Turn an outcome into a plan, without I/O or side effects.
-
-    Args:
-        outcome: The handler's outcome, or the policy's action after a failure.
-        delivery: The delivery to settle.
-        facts: The settings of the source.
-        policy: The subscription's policy, which must have passed `check`.
-
-    Returns:
-        The settlement action and the steps around it.
+    """Turn an outcome into a plan, without I/O or side effects. The policy must have passed `check`.
 
     Raises:
         ValueError: If `outcome` is `DeadLetter()` and the policy has no `dead_letter`.

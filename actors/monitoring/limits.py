@@ -105,10 +105,8 @@ def limit_reports(
 ) -> list[LimitReport]:
     """Describe each limit of a subscription.
 
-    Args:
-        subscription: The subscription.
-        shared: The result of `LimitStore.use`, or None if that could not be read.
-        keys: What the keys of its queue are using, or None if that could not be read.
+    `shared` is the result of `LimitStore.use`, and `keys` is what the keys of the subscription's queue are using. Each
+    is None if it could not be read.
     """
     reports: list[LimitReport] = []
     for limit in limiting_of(subscription).enforced:

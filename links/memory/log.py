@@ -124,13 +124,7 @@ class FinalStates:
 
 
 def replay(log: Iterable[Entry]) -> FinalStates:
-    """Validate a log and find the final state of every message.
-
-    Args:
-        log: A complete `MemoryBroker.log`.
-
-    Returns:
-        The message ids, grouped by state.
+    """Validate a complete `MemoryBroker.log`, and group the message ids by their final states.
 
     Raises:
         ValueError: If an entry is impossible in the message's state, such as a second settlement.

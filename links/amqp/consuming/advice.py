@@ -111,9 +111,7 @@ def is_broker_j(peer: Peer) -> bool:
 def broker_j_warnings(policy: Policy, delays: Delays | None) -> Iterator[str]:
     """Yield a warning for each setting of an at-least-once subscription that does not work on Broker-J.
 
-    Args:
-        policy: The subscription's policy.
-        delays: The source's setting, or None if the policy never retries.
+    `delays` is None if the policy never retries.
     """
     if isinstance(delays, Scheduled):
         yield f"Qpid Broker-J ignores the annotation of Scheduled(…), so retries do not wait; {_BROKER_J_DELAYS}"
@@ -177,10 +175,7 @@ def artemis_retry_warning(limit: ArtemisLimit, policy: Policy) -> str | None:
 def artemis_crash_warning(limit: ArtemisLimit, policy: Policy, obstacle: str | None) -> str | None:
     """Return a warning if a job that kills its process can make Artemis remove the healthy jobs in flight with it.
 
-    Args:
-        limit: The broker's delivery limit.
-        policy: The job's policy.
-        obstacle: Why the source cannot isolate such a job, if it cannot.
+    `obstacle` says why the source cannot isolate such a job, and is None if it can.
     """
     if limit.deliveries == math.inf:
         return None

@@ -93,12 +93,7 @@ class ServerConnection(Driver):
         self.gate.open()
 
     def detach(self, address: str, condition: Condition) -> None:
-        """Detach all links to an address, as a broker does when a queue is deleted.
-
-        Args:
-            address: The queue or topic.
-            condition: The error to send to the client.
-        """
+        """Detach all links to a queue or topic with an error, as a broker does when a queue is deleted."""
         links = [each.link for each in self.consumers.values() if each.address == address]
         links += [link for link, to in self.producers.items() if to == address]
         for link in links:

@@ -86,67 +86,33 @@ class CheckContext:
     def fail(self, expected: str, seen: object) -> NoReturn:
         """Fail the check.
 
-        Args:
-            expected: The expected result, as text.
-            seen: The actual result.
-
         Raises:
             ConformanceError: Always.
         """
         raise ConformanceError(self.rules, expected, seen, description=self._description)
 
     def holds(self, truth: bool, expected: str, seen: object) -> None:
-        """Assert a condition.
-
-        Args:
-            truth: The condition.
-            expected: The expected result, for the error message.
-            seen: The actual result, for the error message.
-        """
+        """Fail the check unless `truth` holds. The error message shows `expected` and `seen`."""
         if not truth:
             self.fail(expected, seen)
 
     def equal(self, seen: object, wanted: object, what: str) -> None:
-        """Assert that two values are equal.
-
-        Args:
-            seen: The actual value.
-            wanted: The expected value.
-            what: A label for the error message.
-        """
+        """Assert that two values are equal. `what` names them in the error message."""
         if seen != wanted:
             self.fail(f"{what}: {wanted!r}", repr(seen))
 
     def bodies(self, seen: Sequence[bytes], wanted: Sequence[bytes], what: str) -> None:
-        """Assert that two lists of bodies match. Order matters only if `Capabilities.ordered` is True.
-
-        Args:
-            seen: The actual bodies.
-            wanted: The expected bodies.
-            what: A label for the error message.
-        """
+        """Assert that two lists of bodies match. Order matters only if `Capabilities.ordered` is True."""
         same = list(seen) == list(wanted) if self.capabilities.ordered else Counter(seen) == Counter(wanted)
         if not same:
             self.fail(f"{what}: {list(wanted)!r}", repr(list(seen)))
 
     def headers(self, delivery: Delivery[Any], wanted: Mapping[str, bytes], what: str) -> None:
-        """Assert that a delivery has certain headers. Additional headers are allowed.
-
-        Args:
-            delivery: The delivery to inspect.
-            wanted: The expected names and exact values.
-            what: A label for the error message.
-        """
+        """Assert that a delivery has certain headers, with exactly these values. Additional headers are allowed."""
         self.equal({name: delivery.headers.get(name) for name in wanted}, dict(wanted), what)
 
     def refuses(self, make: Callable[[], object], expected: str, *names: str) -> None:
-        """Assert that a call raises a `ValueError` that names the invalid option.
-
-        Args:
-            make: The function to call.
-            expected: The expected result, for the error message.
-            *names: Strings of which the `ValueError` must contain at least one.
-        """
+        """Assert that `make` raises a `ValueError` whose message contains at least one of `names`."""
         try:
             result = make()
         except ValueError as error:
@@ -163,13 +129,7 @@ class CheckContext:
         return name
 
     async def publish(self, broker: Broker, name: str, *bodies: bytes) -> None:
-        """Publish messages in order.
-
-        Args:
-            broker: An open broker.
-            name: The queue name.
-            *bodies: The message bodies.
-        """
+        """Publish messages to the queue `name` of an open broker, in order."""
         publisher = self.harness.publisher(broker, name)
         for body in bodies:
             await publisher.publish(body)
@@ -202,10 +162,7 @@ class CheckContext:
     async def quiet(self, broker: Broker, name: str, recorder: Recorder) -> None:
         """Wait for outstanding deliveries, by publishing `b"marker"` and waiting until it is handled.
 
-        Args:
-            broker: An open broker.
-            name: The queue name.
-            recorder: The handler of a running subscription to the queue.
+        `recorder` must be the handler of a running subscription to the queue `name`.
         """
         await self.publish(broker, name, MARKER)
         await recorder.sees(MARKER)
@@ -214,17 +171,7 @@ class CheckContext:
     # --- subscriptions and links
 
     def subscription(self, broker: Broker, queue: str, recorder: Recorder, **options: Any) -> Subscription[Any]:
-        """Create a subscription.
-
-        Args:
-            broker: A broker from the harness.
-            queue: The queue name.
-            recorder: The handler.
-            **options: Keyword arguments for `Subscription`.
-
-        Returns:
-            A subscription to pass to `open_runtime`.
-        """
+        """Create a subscription whose handler is `recorder`. The `options` are passed to `Subscription`."""
         return Subscription(self.harness.source(broker, queue), recorder, **options)
 
     @asynccontextmanager
@@ -233,29 +180,16 @@ class CheckContext:
     ) -> AsyncGenerator[tuple[Source[Any], Link[Any]], None]:
         """Attach a link, without a runtime, for the duration of an `async with` block.
 
-        Args:
-            broker: An open broker.
-            name: The queue name.
-            lease: The lease to request from the harness, in seconds or as a `timedelta`.
-            limit: The maximum number of unsettled deliveries.
-
-        Yields:
-            The source and its link.
+        The broker must be open. `lease` is requested from the harness, and `limit` bounds the unsettled deliveries.
         """
         source = self.harness.source(broker, name, lease=as_optional_seconds(lease))
         async with source.attach("conformance", _lost, CLOSE_TIMEOUT, Policy(), limit=limit) as link:
             yield source, link
 
     async def take(self, link: Link[Any], number: int, limit: int | None = None) -> list[Received[Any]]:
-        """Receive an exact number of deliveries.
+        """Receive exactly `number` deliveries, and return them in order of arrival.
 
-        Args:
-            link: An attached link.
-            number: The number of deliveries to wait for.
-            limit: The most to request per `receive` call. Defaults to `number`.
-
-        Returns:
-            The deliveries in order of arrival.
+        Each call of `receive` requests at most `limit`, which defaults to `number`.
 
         Raises:
             ConformanceError: If the wait times out, or `receive` returns nothing or more than was requested.
@@ -277,14 +211,7 @@ class CheckContext:
     ) -> list[Any]:
         """Settle deliveries with one call of `Link.settle`, under the default policy.
 
-        Args:
-            source: The source of the link.
-            link: The link that received the deliveries.
-            outcome: The outcome for all of them.
-            *received: The deliveries, in settlement order.
-
-        Returns:
-            One result per delivery: None on success, otherwise the error.
+        The result for each delivery is None on success, and otherwise the error.
         """
         settlements = [Settlement(each, source.decide(outcome, each.delivery, Policy())) for each in received]
         verdicts = list(await link.settle(settlements))
@@ -442,12 +369,7 @@ def check(*rules: str, bounded: bool = True) -> Callable[[Callable[[CheckContext
 
     The function's docstring becomes `Check.description`, so it should state the rule.
 
-    Args:
-        *rules: Labels for selecting the check.
-        bounded: Whether the check has an overall timeout.
-
-    Returns:
-        A decorator that replaces the function with a `Check`.
+    `rules` are labels for selecting the check. It has an overall timeout unless `bounded` is False.
     """
 
     def decorate(function: Callable[[CheckContext], Awaitable[None]]) -> Check:
