@@ -4,8 +4,8 @@
 
 A late start could exceed a rate, so a job that is late gives up its turn, as `settlement.spacing` explains. A worker
 can be that late every time, for example while the threads of another job compete for the interpreter. The job would
-then start nothing, although nothing fails and no limit is full. So it may start one call late after a few misses, and
-it is degraded.
+then start nothing, although nothing fails and no limit is full. So `MissedTurns` lets it start one call late after a
+few misses, and the job is degraded.
 """
 
 from __future__ import annotations

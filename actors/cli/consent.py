@@ -2,8 +2,7 @@
 
 The rule is that a command affects what its arguments name, and no more than it counted. A command that deletes always
 asks, unless it has `--yes`. A selection is *wide* if it has more than the arguments name, such as a whole queue without
-`--all`. That is usually a slip, but earlier releases ran such command lines unasked, and scripts may rely on them. So a
-wide selection is asked about where that is possible, and otherwise announced and delayed.
+`--all`. That is usually a slip, so it is asked about where that is possible, and otherwise announced and delayed.
 
 Whatever is asked about or announced is first counted in a dry run, which remembers each message. The change then covers
 only those. The highest id would not do as a limit: ids can be random or reused, dead letters keep their old ids, and

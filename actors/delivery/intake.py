@@ -1,7 +1,7 @@
 """Fills a link session's backlog from its link, and releases what is left when the session ends.
 
-A link that fails to receive may still hold its leases, as `actors.delivery.lease_keeper` explains. `ReceiveFailures`
-decides whether the session goes on.
+A link that fails to receive may still hold its leases, as `actors.delivery.lease_keeper` explains. So after such a
+failure, `ReceiveFailures` decides whether the session goes on.
 """
 
 from __future__ import annotations

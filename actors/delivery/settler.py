@@ -7,8 +7,8 @@ sends it again. The delivery keeps its lease, and its handler is not called agai
 link sets `NotApplied.frees_slot`. The waits do not grow during an outage, and a drain shortens them.
 
 Cancellation: settlements in the mailbox are not sent, so their deliveries stay unsettled. Those that were being sent
-are recorded as unknown. Deliveries that wait for a retry are left unsettled, as they are when the grace period ends.
-Those that wait for the end of an outage get the close timeout too.
+are recorded as unknown. Deliveries whose settlements wait to be repeated stay unsettled too, as they do when the grace
+period ends. Those that wait for the end of an outage get the close timeout as well.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Builds the JSON of the status page and the probes, from any thread. It has no messages and no error texts.
 
-The command prints a ledger in the same form, whose keys are the attributes of `Ledger`.
+The counts of a ledger are named after the attributes of `Ledger`. The `run` command prints them in the same form.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 Only transient failures lead to a restart. Any other error is a bug, and propagates.
 
-`RestartPolicy` makes that decision, with the time and the jitter as arguments. It has two limits. *Flapping*: more than
-`intensity` sessions made progress and then failed within `period`. *Outage*: no session made progress for
+`RestartPolicy` decides when to give up, with the time and the jitter as arguments. It has two limits. *Flapping*: more
+than `intensity` sessions made progress and then failed within `period`. *Outage*: no session made progress for
 `outage_timeout`, whether it failed to attach or attached to a server that does not respond.
 """
 

@@ -228,7 +228,7 @@ class AmqpSource(Source[bytes]):
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
         """Turn an outcome into a plan, without I/O.
 
-        This follows the decision table in `settlement.amqp`, with these exceptions:
+        The plan is the one that docs/amqp.md describes for the outcome, with these exceptions:
 
         * The attempts of a large message on Artemis are counted with retry copies.
         * A malformed message is held unsettled during a `RetryAfter` delay, so that the broker's delivery limit

@@ -58,8 +58,8 @@ class MemoryBroker(StoringBroker):
         log: Whether to record every queue event in the `log` attribute.
 
     Attributes:
-        log: The list of `links.memory.Entry` values for `links.memory.replay`, or None if recording is off. Assign a
-            list at any time to start recording.
+        log: The list of recorded queue events, oldest first, or None if recording is off. Print it to see what has
+            happened to a message; the classes of its entries are private. Assign a list at any time to start recording.
         published: The total number of messages stored so far.
         severed: A `trio.Event` that is set while there is no connection.
         retry_header: The name of the retry-count header.

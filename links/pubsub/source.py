@@ -173,7 +173,7 @@ class PubSubSource(Source[bytes]):
             policy: A policy that has passed `check`.
 
         Returns:
-            The plan from the decision table in `settlement.pubsub`.
+            The settlement action, and the steps before and after it.
         """
         return decide(outcome, delivery, self._facts, policy)
 

@@ -1,4 +1,7 @@
-"""The state that a broker's queues, publishers and outboxes share."""
+"""The state that a broker's queues, publishers and outboxes share.
+
+`Database` holds that state. For a database of Django's settings, `DjangoDatabase` supplies the dialect.
+"""
 
 from __future__ import annotations
 

@@ -250,7 +250,7 @@ class SqlQueue(Source[R]):
             policy: The subscription's policy.
 
         Returns:
-            The plan from `settlement.sql.decide`.
+            The settlement action, and the steps before and after it.
         """
         forgiven = type(outcome) is not Ack and getattr(handle_of(delivery), "forgiven", False)
         if forgiven and (free := uncounted(outcome, self._facts, fifo=self.table.fifo)):

@@ -7,10 +7,11 @@ trio-asyncio runs the loop in trio's thread. Where trio-asyncio is unavailable, 
 Code that uses the bridge must work either way: it touches gRPC and asyncio objects only from asyncio (`run`,
 `notify_asyncio`), and all other state only from trio (`call_trio`).
 
-Ctrl-C must reach the main task, although no signal handler is installed. trio raises `KeyboardInterrupt` in whatever
-code is running, unless that code is protected. The transport protects its own tasks and entry points with
-`trio.lowlevel.enable_ki_protection`, because an interrupt in their bookkeeping would leave shielded tasks waiting. This
-module covers the code that the transport does not own. Handlers stay interruptible.
+The bridge must also let Ctrl-C reach the main task, although no signal handler is installed. trio raises
+`KeyboardInterrupt` in whatever code is running, unless that code is protected. The transport protects its own tasks and
+entry points with `trio.lowlevel.enable_ki_protection`, because an interrupt in their bookkeeping would leave shielded
+tasks waiting. `protect_loop` and `resend_discarded_interrupts` cover the code that the transport does not own. Handlers
+stay interruptible.
 """
 
 from __future__ import annotations

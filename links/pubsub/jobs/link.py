@@ -11,10 +11,10 @@ For example, message 7 fails, and is settled with `Keep(delay=30, attempt=2)`. A
 attempt 2, while Pub/Sub still counts one delivery. If an extension shows at 10 s that its lease is lost, the link drops
 it. A redelivery to this process then has attempt 2, after the rest of the delay. Another process starts at 1.
 
-A message that kills its process must not take others to Pub/Sub's delivery limit. A crash adds a delivery to every
-message that the process held, and they return together. A deploy leaves the same trace, so a high count only makes a
-message a *suspect*. `actors.admission.isolation` does not suit Pub/Sub, because it releases the other messages, and
-each release would count too.
+The link also keeps a message that kills its process from taking others to Pub/Sub's delivery limit. A crash adds a
+delivery to every message that the process held, and they return together. A deploy leaves the same trace, so a high
+count only makes a message a *suspect*. `actors.admission.isolation` does not suit Pub/Sub, because it releases the
+other messages, and each release would count too.
 
 Instead, a process *isolates* its suspects from each other: it handles one at a time and sets the rest aside, while
 other messages are handled as usual. They go in the order of their names, which is reversed with each delivery. Suppose

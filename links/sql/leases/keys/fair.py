@@ -4,16 +4,16 @@
 key's first rows that are due. With a limit, the search leaves out the keys that have to wait, and the claim checks
 again under a lock on each key.
 
-For example, a claim has room for eight rows, key "a" has 100,000 rows and key "b" has one. It asks for four of each,
-and gets five. Because "a" has given all that was asked of it, another claim follows at once, and takes three more. With
-a concurrency of two, the first claim gets three rows, and no other follows until one of them is settled.
-
-`FairTurns` keeps the line of the table's keys, as `turns` describes. A claim takes rows by key, so the line holds only
-the keys. Besides a search, two things can put a key in line:
+`FairTurns` keeps the line of keys, as `turns` describes. A claim takes rows by key, so the line holds only the keys.
+Besides a search, two things can put a key in line:
 
 * For a short while after a search has seen every key with work, a key whose row is being settled goes to the back of
   the line. A few busy keys then need no search for each row.
 * A key that waits for its limit's next time is looked up when that has come, even while laps pause.
+
+For example, a claim has room for eight rows, key "a" has 100,000 rows and key "b" has one. It asks for four of each,
+and gets five. Because "a" has given all that was asked of it, another claim follows at once, and takes three more. With
+a concurrency of two, the first claim gets three rows, and no other follows until one of them is settled.
 """
 
 from __future__ import annotations
