@@ -56,7 +56,7 @@ class Address:
     name: str = attrs.field(converter=_validate_name)
 
     def on(self, peer: Peer) -> Terminus:  # noqa: ARG002 -- used by subclasses
-        """Resolve this address for a broker.
+        """For the runtime: resolve this address for a broker.
 
         Args:
             peer: The broker's product and version.
@@ -67,7 +67,7 @@ class Address:
         return Terminus(self.name)
 
     def queue(self, peer: Peer) -> str | None:  # noqa: ARG002 -- used by subclasses
-        """Return the queue name to use in management requests.
+        """For the runtime: return the queue name to use in management requests.
 
         Args:
             peer: The broker's product and version.
@@ -78,7 +78,7 @@ class Address:
         return None
 
     def overlaps(self, other: Address) -> bool:
-        """Check whether two addresses can refer to the same destination.
+        """For the runtime: check whether two addresses can refer to the same destination.
 
         Args:
             other: The address to compare with.
@@ -105,7 +105,7 @@ class Queue(Address):
     """
 
     def on(self, peer: Peer) -> Terminus:
-        """Resolve this address for a broker.
+        """For the runtime: resolve this address for a broker.
 
         Args:
             peer: The broker's product and version.
@@ -117,7 +117,7 @@ class Queue(Address):
         return Terminus(address, ("queue",))
 
     def queue(self, peer: Peer) -> str | None:  # noqa: ARG002
-        """Return the queue name, which is the same for every `peer`."""
+        """For the runtime: return the queue name, which is the same for every `peer`."""
         return self.name
 
     def _queues(self) -> frozenset[str]:
@@ -138,7 +138,10 @@ class Topic(Address):
     """
 
     def on(self, peer: Peer) -> Terminus:
-        """Return a terminus with the `topic` capability, and a prefix if `peer` would take the name for a queue."""
+        """For the runtime: return a terminus with the `topic` capability.
+
+        Its address has a prefix if `peer` would take the name for a queue.
+        """
         address = self.name
         if peer.is_rabbitmq and not address.startswith("/"):
             address = _exchange(address)
@@ -189,7 +192,7 @@ class Raw(Address):
     """
 
     def queue(self, peer: Peer) -> str | None:
-        """Return the queue name to use in management requests.
+        """For the runtime: return the queue name to use in management requests.
 
         Args:
             peer: The broker's product and version.

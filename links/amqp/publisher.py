@@ -97,7 +97,7 @@ class AmqpPublisher(Publisher):
         return f"<AmqpPublisher to {self.name!r} on {self.broker.name}>"
 
     def reaches(self, source: Address, broker: BaseBroker) -> bool:
-        """Check, without I/O, whether this publisher's messages can arrive at a source.
+        """For the runtime: check, without I/O, whether this publisher's messages can arrive at a source.
 
         Args:
             source: The source's address.
@@ -109,7 +109,7 @@ class AmqpPublisher(Publisher):
         return self.address.overlaps(source) and self._broker.shares_queues_with(broker)
 
     async def check_access(self) -> None:
-        """Attach a sender link without sending, for `actors.admin.check`.
+        """For the runtime: attach a sender link without sending, for `actors.admin.check`.
 
         A broker that creates queues on demand creates this one, as it would for the first message. RabbitMQ's
         deprecated address formats are not tested, because that would create a transient queue.
@@ -223,7 +223,7 @@ class AmqpPublisher(Publisher):
             await broker.durability_check.check(broker.connection, self.address)
 
     def excess(self, message: OutgoingMessage) -> TooLong | None:
-        """Check a message against the broker's size limit, without I/O.
+        """For the runtime: check a message against the broker's size limit, without I/O.
 
         Args:
             message: The message to check.
@@ -254,7 +254,7 @@ class AmqpPublisher(Publisher):
             raise PublishNotAccepted(text) from error
 
     def encoded(self, message: OutgoingMessage) -> bytes:
-        """Encode a message as `send` would, without I/O.
+        """For the runtime: encode a message as `send` would, without I/O.
 
         Args:
             message: The message to encode.

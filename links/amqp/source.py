@@ -85,6 +85,12 @@ ARTEMIS_LARGE_MESSAGE: Final = 100_000
 class AmqpSource(Source[bytes]):
     """An AMQP address to consume from. Create one with `AmqpBroker.queue`, `AmqpBroker.topic` or `AmqpBroker.raw`.
 
+    `AmqpBroker.queue` describes the precautions that a source takes on queues that could lose messages.
+
+    A malformed message is held unsettled during a `RetryAfter` delay, so that the broker's delivery limit applies. A
+    copy of it could not carry a retry count, and would be retried forever. `RetryAfter(counted=False)` uses an attempt
+    if it needs a copy of such a message, or a copy that `Hold` would send to every subscriber of a topic.
+
     Args:
         broker: The broker to consume from.
         address: The queue, topic or raw address.
@@ -231,10 +237,7 @@ class AmqpSource(Source[bytes]):
         The plan is the one that docs/amqp.md describes for the outcome, with these exceptions:
 
         * The attempts of a large message on Artemis are counted with retry copies.
-        * A malformed message is held unsettled during a `RetryAfter` delay, so that the broker's delivery limit
-          applies. A copy of it could not carry a retry count and would be retried forever.
-        * `RetryAfter(counted=False)` counts if it needs a copy of such a message, or a copy that `Hold` would send to
-          every subscriber of a topic.
+        * A malformed message is held during a delay, and some uncounted retries count, as `AmqpSource` explains.
         * If a retry copy or dead letter would exceed the broker's size limit, the original is requeued instead.
         * If the queue must not get a retry copy or a `Native` delay, or refuses a copy, the link keeps the message.
         * So it does if `Hold` or `Copies` could overflow the queue's length limit, because it can end a delay early.
@@ -511,7 +514,10 @@ class AmqpSource(Source[bytes]):
         return self._address
 
     def review(self, info: QueueInfo | None, subscription: str, policy: Policy) -> None:
-        """Check the settings as `attach` does, without a link. Also warn if delayed retries would wait in memory."""
+        """For the runtime: check the settings as `attach` does, without a link.
+
+        This also warns if delayed retries would wait in memory.
+        """
         self._check_support(self._broker.connection, info, subscription, policy)
         if self._delays is DEFAULT_DELAYS and not (self.at_most_once or self._restrictions.no_copies):
             self._warn_once(subscription, f"subscription {subscription!r}: {COPIES_IN_MEMORY}")
@@ -542,13 +548,15 @@ class AmqpSource(Source[bytes]):
             self._restrictions = QueueRestrictions()
 
     def copy_need(self, info: QueueInfo | None, policy: Policy) -> CopyNeed | None:
-        """Return when this source publishes retry copies to itself, or None if it never does."""
+        """For the runtime: return when this source publishes retry copies to itself, or None if it never does."""
         peer = self._broker.connection.peer
         counted = self._counted_by_broker and counts(peer, None if info is None else info.kind)
         return copy_need(peer, policy, self._delays, default_delays=self._delays is DEFAULT_DELAYS, counted=counted)
 
     def uncounted_copy_need(self) -> CopyNeed | None:
-        """Return when a retry that uses no attempt publishes a copy to this source, or None if it never does."""
+        """For the runtime: return when a retry that uses no attempt publishes a copy to this source, or None if it
+        never does.
+        """
         if isinstance(self._delays, Native) or isinstance(self._address, Topic):
             return None
         return CopyNeed.FREE_RETRY

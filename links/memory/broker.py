@@ -44,8 +44,8 @@ class MemoryBroker(StoringBroker):
     """A broker that keeps its queues in memory.
 
     Applications pass it to `actors.App`, or call `queue` and `publisher`. Tests can also `fill` a queue, inspect it
-    with methods such as `ready`, inject faults with methods such as `sever`, and `set_time`. `run`, `admin`,
-    `job_queue`, `store` and `skip_delay` are for the runtime.
+    with methods such as `ready`, inject faults with methods such as `sever`, and `set_time`. `run` is for the
+    runtime.
 
     A queue is created on first use. Messages survive reconnects, and last as long as this object. Leases and delays use
     trio's clock. The methods that inspect queues or inject faults are synchronous and take effect immediately.

@@ -86,7 +86,7 @@ class StoringBroker(Broker):
         """The members of job sets that have not ended."""
         self.dead_members = Membership()
         self.closing_stores: dict[str, MemoryStore] = {}
-        """The queues of closing jobs, by name. Their unique keys are the names of sets."""
+        """For the runtime: the queues of closing jobs, by name. Their unique keys are the names of sets."""
         self._stores: dict[str, MemoryStore] = {}
         self._clock: tuple[datetime, float] | None = None
         """A date and time, and what trio's clock showed then."""

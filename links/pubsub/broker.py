@@ -22,8 +22,7 @@ from settlement.policy import Policy
 class PubSubBroker(BaseBroker):
     """A broker for the topics and subscriptions of a Google Cloud project.
 
-    Applications pass it to `actors.App`, or call `subscription` and `publisher`. `run`, `admin`, `job_queue` and
-    `creations` are for the runtime.
+    Applications pass it to `actors.App`, or call `subscription` and `publisher`. `run` is for the runtime.
 
     The constructor does no I/O. `actors.open_runtime` or `actors.connected` opens the connection.
 
@@ -101,7 +100,8 @@ class PubSubBroker(BaseBroker):
                 created if they are missing. A new subscription has message ordering enabled and never expires. A
                 dead-letter topic without a subscription gets one of the same name.
             max_outstanding: The number of unsettled messages to ask for, including those held for a `RetryAfter`. By
-                default it follows the handlers' rate, up to 1,000.
+                default it follows the handlers' rate, up to 1,000. It must be at least the subscription's concurrency,
+                multiplied by its batch size.
             max_bytes: The total size of unsettled messages to ask for; 100 MiB by default.
             max_lease: How long a handler may run before it is cancelled and the message is redelivered, in seconds or
                 as a `timedelta`. Accurate to one lease renewal interval. This is also the longest `RetryAfter` delay,

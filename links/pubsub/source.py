@@ -113,7 +113,7 @@ class PubSubSource(Source[bytes]):
 
     @property
     def creates(self) -> bool:
-        """Whether attaching creates missing topics and subscriptions."""
+        """For the runtime: whether attaching creates missing topics and subscriptions."""
         return self._topic is not None
 
     def renewal(self) -> float:

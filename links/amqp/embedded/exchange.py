@@ -103,7 +103,7 @@ class Exchange:
         """Set when a message is delayed, so that `keep_time` computes its next deadline again."""
 
     async def keep_time(self) -> None:
-        """Dispatch delayed messages as they become due, until cancelled. `run` calls this method.
+        """For the runtime: dispatch delayed messages as they become due, until cancelled. `run` calls this method.
 
         Cancellation:
             Delayed messages stay in their queues.
@@ -148,7 +148,7 @@ class Exchange:
             self._refusals[address] = condition
 
     def refusal(self, address: str | None) -> Condition | None:
-        """Look up the error that `refuse` set.
+        """For the runtime: look up the error that `refuse` set.
 
         Args:
             address: The address of a link, if it has one.
@@ -159,7 +159,7 @@ class Exchange:
         return None if address is None else self._refusals.get(address)
 
     def is_topic(self, source: Terminus) -> bool:
-        """Check whether a link's source is a topic.
+        """For the runtime: check whether a link's source is a topic.
 
         Args:
             source: The source that the client requested.
@@ -171,7 +171,7 @@ class Exchange:
         return "topic" in source.capabilities or address.startswith(self.topic_prefix) or address in self.store.topics
 
     def join(self, consumer: Consumer) -> None:
-        """Register a consumer with its queue.
+        """For the runtime: register a consumer with its queue.
 
         Args:
             consumer: The newly attached consumer.
@@ -179,7 +179,7 @@ class Exchange:
         self._consumers.setdefault(consumer.queue, deque()).append(consumer)
 
     def leave(self, consumer: Consumer, *, failed: bool) -> None:
-        """Remove a consumer and requeue its unsettled messages.
+        """For the runtime: remove a consumer and requeue its unsettled messages.
 
         Args:
             consumer: The consumer whose link ended.
@@ -197,7 +197,7 @@ class Exchange:
         self.dispatch(touched)
 
     def settle(self, consumer: Consumer, message: Message, disposition: Disposition | None) -> None:
-        """Apply a client's disposition and record it in `dispositions`.
+        """For the runtime: apply a client's disposition and record it in `dispositions`.
 
         Args:
             consumer: The consumer that received the message.
@@ -213,7 +213,7 @@ class Exchange:
             self.dispatch(touched)
 
     def dispatch(self, queues: Iterable[StoredQueue]) -> None:
-        """Deliver ready messages round-robin to consumers that have credit.
+        """For the runtime: deliver ready messages round-robin to consumers that have credit.
 
         Args:
             queues: The queues to deliver from.
