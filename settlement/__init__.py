@@ -1,4 +1,4 @@
-"""Outcomes, policies and the other values that handlers work with.
+"""Decides what happens to a message, and defines the outcomes, policies and other values that this takes.
 
 A handler receives a `Delivery` and returns `Ack`, `Retry`, `RetryAfter`, `Drop` or `DeadLetter`. A `Policy` sets the
 retry limit, the dead-letter destination and the response to exceptions. A `Ledger` counts what happened.

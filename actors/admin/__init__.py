@@ -1,4 +1,7 @@
-"""Operator tools: waiting jobs, dead letters, queue depth and start-up checks. Each connects the brokers it needs."""
+"""Lets an operator inspect and change the queues of an application. Each tool connects the brokers that it needs.
+
+There are tools for waiting jobs, dead letters, queue depth and start-up checks.
+"""
 
 from actors.admin.checks import Finding, check
 from actors.admin.dead_letters import DeadLetters

@@ -1,1 +1,1 @@
-"""`App`, a thin layer that builds subscriptions, schedules and a runtime from jobs."""
+"""Turns what an application declares in an `App` into subscriptions, schedules and a runtime."""

@@ -1,1 +1,1 @@
-"""The helpers on which the transport interface and the transports are built. None of them knows a transport."""
+"""The mechanisms that are the same for every transport, and on which `links.abc` and the transports are built."""

@@ -1,4 +1,6 @@
-"""The conformance suite for transports. It runs against a real server or in virtual time.
+"""Tests transports, and the programs that use them. `links.testing.pytest_plugin` has the fixtures for programs.
+
+This module is the conformance suite for transports. It runs against a real server or in virtual time.
 
 Implement a `Harness`, and run `CHECKS` with it::
 

@@ -1,1 +1,1 @@
-"""The parts of an `AmqpSource`: its link, its retries and delays, and what it learns about its queue."""
+"""Receives and settles the messages of an `AmqpSource`, in the ways that are safe on its queue."""

@@ -1,1 +1,1 @@
-"""The parts of a `PubSubSource`: its link, which receives messages, keeps their leases and acknowledges them."""
+"""Holds the messages of a `PubSubSource` from their arrival until they are settled."""

@@ -1,1 +1,1 @@
-"""Create, count, browse, replay and purge, for operators."""
+"""Lets an operator inspect and maintain the tables of a broker."""

@@ -1,4 +1,4 @@
-"""Open, lend, schedule and watch connections, without knowing what a queue is.
+"""Provides the connections on which a broker's statements run, without knowing what a queue is.
 
 A broker has two executors, one for its queues and one for its publishers. They borrow their connections from a `Pool`,
 as handler transactions and locks do. `scheduling` decides when each operation runs, and on which connection.

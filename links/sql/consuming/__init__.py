@@ -1,4 +1,4 @@
-"""What the claim strategies share: polling, dead letters, custom SQL and the handlers' transactions.
+"""Does the part of consuming a table that is the same under every claim strategy.
 
 * `polling.PollSchedule` decides when a link polls.
 * `claims.ClaimSearch` finds the row that has made a claim fail.

@@ -1,4 +1,4 @@
-"""The lease strategy.
+"""Consumes a table with the lease strategy, which claims a row by writing a lease into it.
 
 `link` claims rows, and `rows` keeps their states. `renewals`, `settler` and `releases` act on them in trio, by
 submitting the operations of `claims` and `writes`, which may run in a thread and call a dialect's `store`.

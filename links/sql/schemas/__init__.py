@@ -1,4 +1,4 @@
-"""Read, validate and remember the schemas of tables.
+"""Finds out what schema a table has, and whether that suits the table's use.
 
 `schema_cache.SchemaCache` decides when a schema is read again.
 """

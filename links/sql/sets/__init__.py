@@ -1,1 +1,1 @@
-"""Job sets in a database: reading whether they have ended, waking their closing jobs, and cancelling them."""
+"""Follows the job sets of a database until they have ended or are cancelled."""

@@ -1,1 +1,1 @@
-"""Insert, replace and cancel rows, on the library's connections or the application's."""
+"""Writes the application's messages and inbox records, on the library's connections or the application's."""
