@@ -20,7 +20,9 @@ from typing import Any, Final, ParamSpec, TypeVar, cast
 import trio
 
 from links.abc import Broker
+from links.base.trio_thread import TrioThread, call_soon_in
 from links.errors import LinkBroken
+from settlement.groups import raise_bare
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -41,9 +43,6 @@ def current_loop() -> str | None:
 class _SharedRun:
     """A `trio.run` in a background thread, which the first user starts and the last user ends."""
 
-    _thread: threading.Thread
-    _unused: trio.Event
-
     def __init__(self) -> None:
         self._forget()
         if hasattr(os, "register_at_fork"):
@@ -52,52 +51,43 @@ class _SharedRun:
     def _forget(self) -> None:
         self._lock = threading.Lock()
         self._users = 0
-        self._token: trio.lowlevel.TrioToken | None = None
+        self._thread: TrioThread[bool] | None = None
 
     def has_open(self, broker: Broker) -> bool:
         """Return whether a broker is open in this run."""
-        return self._token is not None and broker.opened_in_run is self._token
+        thread = self._thread
+        return thread is not None and broker.opened_in_run is thread.token
 
     @contextmanager
     def kept_running(self) -> Generator[trio.lowlevel.TrioToken, None, None]:
         """Use the run during a block, and yield its token. This blocks, so do not call it on an event loop."""
         with self._lock:
-            if self._token is None:
-                self._token = self._start()
-            token = self._token
+            thread = self._thread = self._thread or _start_idle_run()
             self._users += 1
         try:
-            yield token
+            yield cast("trio.lowlevel.TrioToken", thread.token)
         finally:
             with self._lock:
                 self._users -= 1
                 if self._users == 0:
-                    self._token = None
-                    with suppress(trio.RunFinishedError):
-                        token.run_sync_soon(self._unused.set)
+                    self._thread = None
+                    thread.cancel()
                     # A connection may still be closing, and no other run can open its broker until then.
-                    self._thread.join()
+                    thread.join()
 
-    def _start(self) -> trio.lowlevel.TrioToken:
-        started = Future[trio.lowlevel.TrioToken]()
-        self._unused = trio.Event()
 
-        async def main() -> None:
-            started.set_result(trio.lowlevel.current_trio_token())
-            await self._unused.wait()
+def _start_idle_run() -> TrioThread[bool]:
+    async def idle() -> None:
+        thread.started.set_result(True)
+        await trio.sleep_forever()
 
-        def host() -> None:
-            try:
-                trio.run(main)
-            except Exception as error:
-                if started.done():
-                    raise
-                started.set_exception(error)
-
-        # The context is empty, because the first user's may refer to its own event loop.
-        self._thread = threading.Thread(target=Context().run, args=[host], name="trio-settlement", daemon=True)
-        self._thread.start()
-        return started.result()
+    # The context is empty, because the first user's may refer to its own event loop. No user raises a later failure,
+    # so that goes to `threading.excepthook`.
+    thread = TrioThread[bool](idle, Context(), report=raise_bare)
+    thread.start()
+    if not thread.started.result():
+        raise cast("BaseException", thread.failure)
+    return thread
 
 
 SHARED_RUN: Final = _SharedRun()
@@ -132,13 +122,9 @@ def _call_from_thread(broker: Broker | None, function: Callable[[], Awaitable[R]
         with scope:
             return await function()
 
-    def cancel(_future: object) -> None:
-        with suppress(trio.RunFinishedError):
-            token.run_sync_soon(scope.cancel)
-
     with SHARED_RUN.kept_running() as shared:
         token = (None if broker is None else broker.opened_in_run) or shared
-        future.add_done_callback(cancel)
+        future.add_done_callback(lambda _: call_soon_in(token, scope.cancel))
         try:
             if token is not shared:
                 _check_responds(token)

@@ -22,6 +22,7 @@ from actors.portal.base import POLL_INTERVAL, BasePortal, StartLimit, publish_wi
 from actors.runtime import Runtime, run_during_block
 from actors.subscription import check_handler
 from links.abc import Publisher, in_background, log
+from links.base.trio_thread import Main
 from links.runtime import trio_function
 from settlement.delivery import NO_HEADERS
 from settlement.outcomes import Duration
@@ -44,31 +45,31 @@ class AsyncioPortal(BasePortal):
     _handler_tasks: HandlerTasks
 
     async def __aenter__(self) -> Self:
-        if self._pid is None:
-            self._handler_tasks = HandlerTasks(self._notify, self._close_timeout)
+        if self._thread.pid is None:
+            self._handler_tasks = HandlerTasks(self._thread.call_soon, self._close_timeout)
         self._prepare_start()
-        started = asyncio.wrap_future(self._started)
+        started = asyncio.wrap_future(self._thread.started)
         with StartLimit(self._start_timeout) as limit:
             try:
                 self._thread.start()
                 while not (started.done() or limit.expired):
                     await asyncio.wait([started], timeout=POLL_INTERVAL)
             except BaseException:
-                self._cancel()
+                self._thread.cancel()
                 await self._briefly_await_stop()  # noqa: ASYNC102 -- asyncio cancels only once
                 raise
-        if not self._started.done():
+        if not self._thread.started.done():
             error = self._abandon_start(limit)
             await self._briefly_await_stop()
             if not self._drain_requested:
                 raise error
-        elif not self._started.result():
+        elif not self._thread.started.result():
             await self._stop()
         return self
 
     async def _briefly_await_stop(self) -> None:
         with _shielded_from_anyio():
-            await asyncio.wait([asyncio.wrap_future(self._stopped)], timeout=self._stop_timeout)
+            await asyncio.wait([asyncio.wrap_future(self._thread.stopped)], timeout=self._stop_timeout)
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
@@ -79,7 +80,7 @@ class AsyncioPortal(BasePortal):
             await self._stop()  # noqa: ASYNC102 -- the same
 
     async def _stop(self) -> None:
-        self._cancel()
+        self._thread.cancel()
         with _shielded_from_anyio():
             await self.finished()
         self._raise_failure()
@@ -91,7 +92,7 @@ class AsyncioPortal(BasePortal):
             Only the wait is cancelled.
         """
         self._check_caller(waits_for_handlers=True)
-        await asyncio.wrap_future(self._stopped)
+        await asyncio.wrap_future(self._thread.stopped)
 
     @overload
     async def call(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
@@ -121,9 +122,9 @@ class AsyncioPortal(BasePortal):
         """
         return await self.call(publish_within, timeout, publisher, body, headers, options)
 
-    def _host(self) -> None:
+    def _run(self, main: Main) -> None:
         RUN_IN_ASYNCIO.set(self._handler_tasks.call)
-        super()._host()
+        super()._run(main)
 
 
 class BarePortal(AsyncioPortal):
@@ -173,7 +174,7 @@ class BarePortal(AsyncioPortal):
                 runtime.drain()
                 await asyncio.wait([ended])
         finally:
-            self._notify(scope.cancel)
+            self._thread.call_soon(scope.cancel)
             with _shielded_from_anyio():
                 await ended  # noqa: ASYNC102 -- asyncio cancels only once
 

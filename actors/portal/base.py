@@ -1,7 +1,4 @@
-"""The thread of a portal, and the futures through which other threads use it.
-
-There are no locks. Other threads act through `run_sync_soon`, which either raises or is certain to make the call.
-"""
+"""What both portals share: what runs in their thread, and the futures through which other threads use it."""
 
 from __future__ import annotations
 
@@ -26,6 +23,7 @@ from actors.runtime import Runtime
 from actors.subscription import AnySubscription
 from actors.supervision.connection import keep_connected
 from links.abc import Broker, ConnectionState, Publisher, log
+from links.base.trio_thread import Main, TrioThread
 from links.either_loop import SHARED_RUN
 from links.errors import NotConnected
 from settlement.groups import alone, raise_bare
@@ -122,24 +120,12 @@ class BasePortal:
             raise TypeError(f"a portal without subscriptions has no runtime, so it cannot take {', '.join(options)}")
 
         # The thread gets an empty context, because the caller's may refer to its event loop.
-        self._thread = threading.Thread(target=Context().run, args=[self._host], name="trio-settlement", daemon=True)
-        self._pid: int | None = None
-        """The id of the process that started the portal, or None before that. It reveals a fork."""
-        self._token: trio.lowlevel.TrioToken | None = None
-        self._scope = trio.CancelScope()
+        self._thread = TrioThread[bool](self._main, Context(), run=self._run, report=_log_failure)
         self._calls: trio.Nursery | None = None
         """The nursery for the calls of other threads, or None while the portal accepts none."""
         self._drain_requested = False
-        self._cancel_requested = False
         self._consuming = False
         self._failure_raised = False
-        self._failure: BaseException | None = None
-        self._started = Future[bool]()
-        """Resolves when start-up ends: to True if it has completed, and to False if the portal has stopped first."""
-        self._stopped = Future[None]()
-        # A running future cannot be cancelled, so a cancelled waiter leaves these intact.
-        self._started.set_running_or_notify_cancel()
-        self._stopped.set_running_or_notify_cancel()
 
     @property
     def runtime(self) -> Runtime:
@@ -151,20 +137,19 @@ class BasePortal:
     @property
     def running(self) -> bool:
         """Whether the portal accepts calls, as it does from start-up until it has drained, been cancelled or failed."""
-        return self._calls is not None and self._pid == os.getpid()
+        return self._calls is not None and self._thread.pid == os.getpid()
 
     def drain(self) -> None:
         """Start a graceful shutdown and return at once. This is safe in any thread and in a signal handler."""
         self._drain_requested = True
-        self._notify(self._apply_requests)
+        self._thread.call_soon(self._apply_drain)
 
     # --- in the callers' threads
 
     def _prepare_start(self) -> None:
-        if self._pid is not None:
+        if self._thread.pid is not None:
             raise RuntimeError("a portal can be started only once; create a new one")
         _refuse_gevent()
-        self._pid = os.getpid()
 
     def _all_brokers(self) -> list[Broker]:
         of_runtime = self._runtime.brokers if self._runtime else ()
@@ -178,7 +163,7 @@ class BasePortal:
             waiting = [
                 f"the link of {name!r}" for name, each in self._runtime.statistics().items() if not each.attached
             ]
-        self._cancel()
+        self._thread.cancel()
         state = f"while waiting for {', '.join(waiting) or 'its thread'}, so it was stopped"
         if limit.signal is not None:
             return PortalClosed(f"the portal received {limit.signal.name} {state} before it had started")
@@ -187,27 +172,15 @@ class BasePortal:
             "log for the cause, and create a new portal to try again"
         )
 
-    def _cancel(self) -> None:
-        self._cancel_requested = True
-        self._notify(self._apply_requests)
-
-    def _notify(self, function: Callable[[], object]) -> bool:
-        """Have a function called in trio's thread, and return whether it will be."""
-        if self._token is not None and self._pid == os.getpid():
-            with suppress(trio.RunFinishedError):
-                self._token.run_sync_soon(function)
-                return True
-        return False
-
     def _check_caller(self, *, waits_for_handlers: bool = False) -> None:
         """Raise an error if waiting for the portal would never end."""
-        if self._pid is None:
+        if self._thread.pid is None:
             raise PortalClosed("the portal has not been started; use it inside its `with` or `async with` block")
-        if self._pid != os.getpid():
+        if self._thread.pid != os.getpid():
             raise PortalClosed("the portal was started before a fork; create the portal and its brokers in each worker")
-        if waits_for_handlers and CURRENT.get() is self and not self._stopped.done():
+        if waits_for_handlers and CURRENT.get() is self and not self._thread.stopped.done():
             raise RuntimeError("a handler cannot wait for its own portal to stop; call portal.drain() instead")
-        if trio.lowlevel.in_trio_run() and trio.lowlevel.current_trio_token() is self._token:
+        if trio.lowlevel.in_trio_run() and trio.lowlevel.current_trio_token() is self._thread.token:
             raise RuntimeError("a portal cannot be called from its own thread; await the function directly")
 
     def _submit(self, function: Callable[[], object]) -> Future[Any]:
@@ -218,7 +191,7 @@ class BasePortal:
 
         def refuse() -> None:
             error = PortalClosed("the portal is not running, so the call was not made")
-            error.__cause__ = self._failure
+            error.__cause__ = self._thread.failure
             _fail(future, error)
 
         def spawn() -> None:
@@ -227,38 +200,25 @@ class BasePortal:
             else:
                 context.run(self._calls.start_soon, self._run_call, function, future)
 
-        if not self._notify(spawn):
+        if not self._thread.call_soon(spawn):
             refuse()
         return future
 
     def _raise_failure(self) -> None:
-        if self._failure is not None and not self._failure_raised:
+        if self._thread.failure is not None and not self._failure_raised:
             self._failure_raised = True
-            raise self._failure
+            raise self._thread.failure
 
     # --- in the portal's thread
 
-    def _host(self) -> None:
-        """Run the portal in its thread until it stops, and keep any failure for the thread that closes it."""
+    def _run(self, main: Main) -> None:
+        """Run `main` in the shared run, or in a `trio.run` of the portal's own."""
         CURRENT.set(self)
-        try:
-            if self._uses_shared_run():
-                with SHARED_RUN.kept_running() as token:
-                    trio.from_thread.run(self._main, trio_token=token)
-            else:
-                trio.run(self._main)
-        except BaseException as error:  # noqa: BLE001, ASYNC103 -- raised in the thread that closes the portal
-            self._failure = error
-            if self._started.done():
-                log.critical(
-                    "the portal failed and no longer consumes or publishes; unsettled messages will be redelivered. "
-                    "Fix the cause and restart the program",
-                    exc_info=error,
-                )
-        finally:
-            self._stopped.set_result(None)
-            if not self._started.done():
-                self._started.set_result(False)
+        if self._uses_shared_run():
+            with SHARED_RUN.kept_running() as token:
+                trio.from_thread.run(main, trio_token=token)
+        else:
+            trio.run(main)
 
     def _uses_shared_run(self) -> bool:
         """Return whether to join the `trio.run` that the process's asyncio apps share.
@@ -268,30 +228,29 @@ class BasePortal:
         return any(SHARED_RUN.has_open(broker) for broker in self._all_brokers())
 
     async def _main(self) -> None:
-        self._token = trio.lowlevel.current_trio_token()
-        self._apply_requests()  # those made before there was a token
-        with self._scope:
-            async with AsyncExitStack() as stack:
-                for broker in self._brokers:
-                    await stack.enter_async_context(
-                        keep_connected(broker, close_timeout=self._close_timeout, **self._limits)
-                    )
-                try:
-                    async with trio.open_nursery() as nursery:
-                        await self._serve(nursery)
-                except BaseExceptionGroup as group:
-                    raise_bare(alone(group))
+        if self._drain_requested:  # The request came before there was a token.
+            self._apply_drain()
+        async with AsyncExitStack() as stack:
+            for broker in self._brokers:
+                await stack.enter_async_context(
+                    keep_connected(broker, close_timeout=self._close_timeout, **self._limits)
+                )
+            try:
+                async with trio.open_nursery() as nursery:
+                    await self._serve(nursery)
+            except BaseExceptionGroup as group:
+                raise_bare(alone(group))
 
     async def _serve(self, nursery: trio.Nursery) -> None:
         # Calls are accepted before the runtime starts, because its first handler may publish.
         self._calls = nursery
         # From now on a cancellation spares the connections, which a cancelled runtime needs to publish retry copies.
-        self._scope = nursery.cancel_scope
+        self._thread.scope = nursery.cancel_scope
         try:
             if self._runtime is not None:
                 self._consuming = True
                 await nursery.start(self._runtime.run)
-            self._started.set_result(True)
+            self._thread.started.set_result(True)
             if self._runtime is None:
                 await trio.sleep_forever()
             else:
@@ -300,17 +259,16 @@ class BasePortal:
             self._calls = None
         nursery.cancel_scope.cancel()
 
-    def _apply_requests(self) -> None:
-        """Carry out the drain or cancellation that another thread has asked for, if any."""
-        if self._cancel_requested or (self._drain_requested and not self._consuming):
-            self._scope.cancel()
-        elif self._drain_requested:
+    def _apply_drain(self) -> None:
+        if self._consuming and not self._thread.cancel_called:
             self.runtime.drain()
+        else:
+            self._thread.scope.cancel()
 
     async def _run_call(self, function: Callable[[], object], future: Future[Any]) -> None:
         def pass_on_cancellation(_: Future[Any]) -> None:
             if future.cancelled():
-                self._notify(scope.cancel)
+                self._thread.call_soon(scope.cancel)
 
         try:
             with trio.CancelScope() as scope:
@@ -362,6 +320,14 @@ def _refuse_gevent() -> None:
             "original select module; use threaded workers (gunicorn -k gthread), or consume with `trio-settlement run` "
             "in another process and publish to a table with links.sql.insert"
         )
+
+
+def _log_failure(error: BaseException) -> None:
+    log.critical(
+        "the portal failed and no longer consumes or publishes; unsettled messages will be redelivered. "
+        "Fix the cause and restart the program",
+        exc_info=error,
+    )
 
 
 def _fail(future: Future[Any], error: Exception) -> None:

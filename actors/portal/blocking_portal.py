@@ -41,7 +41,7 @@ class Portal(BasePortal):
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is not None:
-            self._cancel()
+            self._thread.cancel()
         self.close()
 
     def start(self) -> None:
@@ -57,18 +57,18 @@ class Portal(BasePortal):
         with StartLimit(self._start_timeout) as limit:
             try:
                 self._thread.start()
-                while not (self._started.done() or limit.expired):
-                    wait([self._started], POLL_INTERVAL)
+                while not (self._thread.started.done() or limit.expired):
+                    wait([self._thread.started], POLL_INTERVAL)
             except BaseException:
-                self._cancel()
-                wait([self._stopped], self._stop_timeout)
+                self._thread.cancel()
+                wait([self._thread.stopped], self._stop_timeout)
                 raise
-        if not self._started.done():
+        if not self._thread.started.done():
             error = self._abandon_start(limit)
-            wait([self._stopped], self._stop_timeout)
+            wait([self._thread.stopped], self._stop_timeout)
             if not self._drain_requested:
                 raise error
-        elif not self._started.result():
+        elif not self._thread.started.result():
             self.close()
 
     def close(self) -> None:
@@ -80,21 +80,21 @@ class Portal(BasePortal):
             ExceptionGroup: The runtime failed after start-up; see `actors.Runtime.run`.
             LinkGaveUp: One of `brokers` could not reconnect.
         """
-        if self._pid != os.getpid():
+        if self._thread.pid != os.getpid():
             return
         self._check_caller(waits_for_handlers=True)
         try:
             self.drain()
-            self._stopped.result()
+            self._thread.stopped.result()
         finally:
-            self._cancel()
+            self._thread.cancel()
             self._thread.join()
         self._raise_failure()
 
     def finished(self) -> None:
         """Wait until the portal has stopped, for whatever reason."""
         self._check_caller(waits_for_handlers=True)
-        self._stopped.result()
+        self._thread.stopped.result()
 
     @overload
     def call(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Awaitable, Callable, Generator
-from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, contextmanager
 from contextvars import copy_context
 from typing import TypeAlias, TypeVar
 
@@ -13,6 +11,7 @@ import trio
 
 from actors.app.service import Service
 from actors.app.testing.tested_app import AppTest
+from links.base.trio_thread import TrioThread, call_soon_in
 
 R = TypeVar("R")
 Opener: TypeAlias = Callable[[], AbstractAsyncContextManager[AppTest]]
@@ -28,42 +27,33 @@ class AppThread:
     def __init__(self, service: Service, opened: Opener) -> None:
         self._service = service
         self._opened = opened
-        self._started = Future[AppTest | None]()
-        """Resolves to the test's object, or to None if the app has stopped before it had started."""
-        self._outer = Future[tuple[trio.lowlevel.TrioToken, trio.CancelScope]]()
-        """Resolves to the means of cancelling the whole thread."""
+        # The app gets the caller's context, which names the brokers that the test has replaced.
+        self._thread = TrioThread[AppTest](self._main, copy_context())
         self._token: trio.lowlevel.TrioToken | None = None
         """The token of the `trio.run` that has the brokers open. Under asyncio, that is not the thread's own."""
         self._block_ended = trio.Event()
         self._block_failed = False
-        self._failure: BaseException | None = None
 
     @contextmanager
     def running(self) -> Generator[AppTest]:
         """Run the app during a block, and raise its failure. The block's end drains it, or an exception cancels it."""
-        # The app gets the caller's context, which names the brokers that the test has replaced.
-        thread = threading.Thread(target=copy_context().run, args=[self._host], name="trio-settlement", daemon=True)
-        thread.start()
+        self._thread.start()
         try:
-            test = self._started.result()
+            test = self._thread.started.result()
             if test is not None:
                 yield test
         except BaseException:
             self._block_failed = True
             raise
         finally:
-            self._stop()
-            thread.join()
-            if self._failure is not None:
-                raise self._failure
-
-    def _stop(self) -> None:
-        with suppress(trio.RunFinishedError):
-            if self._token is not None:
-                self._token.run_sync_soon(self._block_ended.set)
-            elif not self._started.done():  # The wait for the start was interrupted.
-                token, scope = self._outer.result()
-                token.run_sync_soon(scope.cancel)
+            if self._token is None:  # The start has failed, or the wait for it was interrupted.
+                self._thread.cancel()
+            else:
+                call_soon_in(self._token, self._block_ended.set)
+            self._thread.join()
+            failure = self._thread.failure
+            if failure is not None and not isinstance(failure, _TestFailed):
+                raise failure
 
     def call(self, function: Callable[[], Awaitable[R]]) -> R:
         """Call a trio function where the brokers are open, and wait for its result."""
@@ -81,33 +71,20 @@ class AppThread:
 
     # --- in the app's thread
 
-    def _host(self) -> None:
-        try:
-            trio.run(self._main)
-        except _TestFailed:
-            pass
-        except BaseException as error:  # noqa: BLE001, ASYNC103 -- raised in the test's thread
-            self._failure = error
-        finally:
-            if not self._started.done():
-                self._started.set_result(None)
-
     async def _main(self) -> None:
-        with trio.CancelScope() as scope:
-            self._outer.set_result((trio.lowlevel.current_trio_token(), scope))
-            if self._service.loop == "trio":
-                await self._serve()
-            else:
-                from actors.portal.asyncio_portal import run_asyncio  # noqa: PLC0415 -- importing asyncio takes time
+        if self._service.loop == "trio":
+            await self._serve()
+        else:
+            from actors.portal.asyncio_portal import run_asyncio  # noqa: PLC0415 -- importing asyncio takes time
 
-                await run_asyncio(self._serve)
+            await run_asyncio(self._serve)
 
     async def _serve(self) -> None:
         """Keep the app open until the test's block ends, on either event loop. Cancellation: as for `App.open`."""
 
         async def until_block_ends() -> None:
             self._token = trio.lowlevel.current_trio_token()
-            self._started.set_result(test)
+            self._thread.started.set_result(test)
             await self._block_ended.wait()
 
         async with self._opened() as test:
