@@ -27,7 +27,6 @@ from actors.app.building import (
     placed_subscription,
     subscription_without_handler,
 )
-from actors.app.calling import Loop
 from actors.app.choice import Choice
 from actors.app.handlers import check_annotation
 from actors.app.inventory import Inventory, unhandled_jobs
@@ -38,6 +37,7 @@ from actors.app.placement import Placement, PlacementForTest, PlacementInHarness
 from actors.app.service import Service
 from actors.app.signatures import BatchDecorator, Decorator, RuntimeOptions
 from actors.app.testing.harness import AppParts, Harness
+from actors.calling.app_functions import Loop
 from actors.calling.unawaited import mark_as_async, must_be_awaited
 from actors.delivery.stored_delay_relay import relay_subscriptions
 from actors.reporting.job_output import JobOutput

@@ -9,11 +9,11 @@ from typing import Any, Final, cast
 
 import attrs
 
-from actors.app.calling import Loop, scheduled_on_asyncio
 from actors.app.handlers import adapted
 from actors.app.limiting import placed_limits
 from actors.app.placement import Placement, check_options
 from actors.app.signatures import HandlerOptions
+from actors.calling.app_functions import Loop, scheduled_on_asyncio
 from actors.schedules.schedule import Schedule
 from actors.subscription import NO_LIMITS, AnySubscription, BatchSubscription, Limiting, OfJob, Subscription
 from links.abc import DEFAULT_LIMITS, Broker, LimitStore, SchedulingPublisher

@@ -9,7 +9,7 @@ import typing
 from collections.abc import Callable
 from typing import Any
 
-from actors.app.calling import AsyncFunction, Loop, trio_caller
+from actors.calling.app_functions import AsyncFunction, Loop, trio_caller
 from links.job import Job
 from settlement.callables import argument_problem, signature_of
 from settlement.delivery import Delivery

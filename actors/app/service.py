@@ -16,7 +16,7 @@ from typing import Any, TypeVar, cast
 
 import trio
 
-from actors.app.calling import Loop
+from actors.calling.app_functions import Loop
 from actors.calling.django_guard import guarding_django
 from actors.calling.event_loops import name_remedy
 from actors.calling.unawaited import is_called_by_def_handler

@@ -1,5 +1,6 @@
 """Calls the application's functions, so that each call runs in the right place and affects no other.
 
+* `app_functions` chooses where a function of an `App` runs, and wraps it in a trio function.
 * `threads` and `in_thread` run a `def` in a thread, and `asyncio_tasks` runs an `async def` on an asyncio loop.
   `event_loops` names the remedy if a function is on the wrong loop.
 * `middleware` wraps a handler in the application's middleware.

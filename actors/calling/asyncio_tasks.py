@@ -12,16 +12,18 @@ import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import copy_context
-from functools import partial
+from functools import partial, wraps
 from typing import Any, Final, TypeVar, cast
 
 import trio
 
-from actors.calling.event_loops import NeverBegan
+from actors.calling.event_loops import RUN_IN_ASYNCIO, NeverBegan, needing_asyncio
+from actors.calling.exits import IN_ASYNCIO_JOB, raise_as_error
 from actors.calling.raised import note_raised
 from actors.reporting.calls import keep_context
+from actors.subscription import check_handler
 from links.abc import log
-from links.runtime import PROBLEMS
+from links.runtime import PROBLEMS, trio_function
 
 D = TypeVar("D")
 R = TypeVar("R")
@@ -193,3 +195,48 @@ class NoEventLoop(BaseException):
 
     def __str__(self) -> str:
         return f"an in_asyncio() handler cannot run, so its message stays unsettled: {super().__str__()}"
+
+
+def in_asyncio(handler: Callable[[D], Awaitable[R]]) -> Callable[[D], Awaitable[R]]:
+    """Wrap an asyncio handler, so that each call runs as a task on the event loop that opened the `AsyncioPortal`.
+
+    `trio-settlement run` provides such a loop too. Any other runtime refuses the handler at start-up.
+
+    Args:
+        handler: An asyncio function that takes a delivery, or a batch, and returns what a trio handler would.
+
+    Returns:
+        A handler for a `Subscription` or a `BatchSubscription`.
+
+    Raises:
+        TypeError: `handler` is not async, or cannot be called with one argument.
+
+    Cancellation:
+        The task is cancelled and has no outcome. It gets `close_timeout` to finish, and is then left running with a
+        warning. A call that had not begun, because the loop was blocked, uses no attempt.
+    """
+    check_handler("in_asyncio()", handler)
+
+    @trio_function
+    @needing_asyncio
+    @wraps(handler, updated=())
+    async def bridged(delivery: D) -> R:
+        if (run := RUN_IN_ASYNCIO.get()) is None:  # a wrapper has hidden the mark from the runtime
+            raise never_began(NoEventLoop("run its subscription in an AsyncioPortal"))
+        return cast("R", await run(handler, delivery))
+
+    return bridged
+
+
+async def await_as_job(call: Awaitable[R]) -> R:
+    """Internal. Await a call of an app's function, so that an exit from it cannot end the asyncio loop.
+
+    Cancellation: the call is cancelled.
+    """
+    IN_ASYNCIO_JOB.set(True)
+    try:
+        return await call
+    except BaseException as raised:
+        note_raised(raised)
+        raise_as_error(raised, asyncio.CancelledError)
+        raise

@@ -1,4 +1,4 @@
-"""What the runtime knows of handlers that run on another event loop. `actors.portal` runs them."""
+"""What the runtime knows of handlers that run on another event loop. `asyncio_tasks` runs them."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Publish and consume from synchronous and asyncio programs. A portal runs trio in a thread of its own."""
 
-from actors.portal.asyncio_portal import AsyncioPortal, in_asyncio
+from actors.calling.asyncio_tasks import in_asyncio
+from actors.portal.asyncio_portal import AsyncioPortal
 from actors.portal.base import PortalClosed
 from actors.portal.blocking_portal import Portal
 

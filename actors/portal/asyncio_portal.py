@@ -1,4 +1,4 @@
-"""The portal for asyncio programs, and handlers that run on its event loop."""
+"""The portal for asyncio programs, and an asyncio loop for a trio program."""
 
 from __future__ import annotations
 
@@ -7,27 +7,23 @@ import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
-from functools import partial, wraps
+from functools import partial
 from typing import Any, ParamSpec, Self, TypeVar, cast, overload
 from weakref import WeakSet
 
 import trio
 
-from actors.calling.asyncio_tasks import HandlerTasks, NoEventLoop, never_began
+from actors.calling.asyncio_tasks import HandlerTasks
 from actors.calling.django_guard import guarding_django
-from actors.calling.event_loops import RUN_IN_ASYNCIO, needing_asyncio
-from actors.calling.exits import IN_ASYNCIO_JOB, raise_as_error
-from actors.calling.raised import note_raised
+from actors.calling.event_loops import RUN_IN_ASYNCIO
+from actors.calling.exits import IN_ASYNCIO_JOB
 from actors.portal.base import POLL_INTERVAL, BasePortal, StartLimit, publish_within
 from actors.runtime import Runtime, run_during_block
-from actors.subscription import check_handler
 from links.abc import Publisher, in_background, log
 from links.base.trio_thread import Main
-from links.runtime import trio_function
 from settlement.delivery import NO_HEADERS
 from settlement.outcomes import Duration
 
-D = TypeVar("D")
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -191,20 +187,6 @@ def _shielded_from_anyio() -> AbstractContextManager[object]:
     return cast("AbstractContextManager[object]", anyio.CancelScope(shield=True))
 
 
-async def await_as_job(call: Awaitable[R]) -> R:
-    """Internal. Await a call of an app's function, so that an exit from it cannot end the asyncio loop.
-
-    Cancellation: the call is cancelled.
-    """
-    IN_ASYNCIO_JOB.set(True)
-    try:
-        return await call
-    except BaseException as raised:
-        note_raised(raised)
-        raise_as_error(raised, asyncio.CancelledError)
-        raise
-
-
 async def run_asyncio(function: Callable[[], Coroutine[Any, Any, None]]) -> None:
     """Internal. From trio, run an asyncio function in a thread. Cancellation: it is cancelled too, and waited for."""
     cancelled = Future[None]()
@@ -255,34 +237,3 @@ def _run_despite_exits_of_jobs(main: Callable[[], Coroutine[Any, Any, None]]) ->
                 if not any(task.exception() is raised for task in ended):
                     raise
         main_task.result()
-
-
-def in_asyncio(handler: Callable[[D], Awaitable[R]]) -> Callable[[D], Awaitable[R]]:
-    """Wrap an asyncio handler, so that each call runs as a task on the event loop that opened the `AsyncioPortal`.
-
-    `trio-settlement run` provides such a loop too. Any other runtime refuses the handler at start-up.
-
-    Args:
-        handler: An asyncio function that takes a delivery, or a batch, and returns what a trio handler would.
-
-    Returns:
-        A handler for a `Subscription` or a `BatchSubscription`.
-
-    Raises:
-        TypeError: `handler` is not async, or cannot be called with one argument.
-
-    Cancellation:
-        The task is cancelled and has no outcome. It gets `close_timeout` to finish, and is then left running with a
-        warning. A call that had not begun, because the loop was blocked, uses no attempt.
-    """
-    check_handler("in_asyncio()", handler)
-
-    @trio_function
-    @needing_asyncio
-    @wraps(handler, updated=())
-    async def bridged(delivery: D) -> R:
-        if (run := RUN_IN_ASYNCIO.get()) is None:  # a wrapper has hidden the mark from the runtime
-            raise never_began(NoEventLoop("run its subscription in an AsyncioPortal"))
-        return cast("R", await run(handler, delivery))
-
-    return bridged

@@ -62,7 +62,7 @@ def _on_loop(function: AsyncFunction, loop: Loop) -> AsyncFunction:
 
 
 def _on_asyncio(function: AsyncFunction) -> AsyncFunction:
-    from actors.portal.asyncio_portal import await_as_job, in_asyncio  # noqa: PLC0415 -- importing asyncio takes time
+    from actors.calling.asyncio_tasks import await_as_job, in_asyncio  # noqa: PLC0415 -- importing asyncio takes time
 
     @in_asyncio
     async def run(arguments: tuple[object, ...]) -> object:
