@@ -489,7 +489,7 @@ class Source(ABC, Generic[R]):
 
     @abstractmethod
     def limit(self, concurrency: int, size: int = 1) -> int:
-        """Compute the maximum number of unsettled deliveries.
+        """For the runtime: compute the maximum number of unsettled deliveries.
 
         Args:
             concurrency: The number of concurrent handler calls.
@@ -504,7 +504,7 @@ class Source(ABC, Generic[R]):
 
     @abstractmethod
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
-        """Turn an outcome into a plan for this source, without I/O or side effects.
+        """For the runtime: turn an outcome into a plan for this source, without I/O or side effects.
 
         Args:
             outcome: The handler's outcome, or the policy's action after a failure.
@@ -526,7 +526,7 @@ class Source(ABC, Generic[R]):
         limit: int = 1,
         size: int = 1,
     ) -> AbstractAsyncContextManager[Link[R]]:
-        """Attach a link for the duration of an `async with` block.
+        """For the runtime: attach a link for the duration of an `async with` block.
 
         On exit, the link detaches and releases its unsettled deliveries.
 
@@ -553,7 +553,7 @@ class Source(ABC, Generic[R]):
     # --- optional for every transport
 
     def check(self, policy: Policy) -> None:
-        """Check, without I/O, that this source supports a policy. Accepts every policy by default.
+        """For the runtime: check, without I/O, that this source supports a policy. Accepts every policy by default.
 
         Args:
             policy: The subscription's policy.
@@ -563,7 +563,9 @@ class Source(ABC, Generic[R]):
         """
 
     def with_failure_record(self, plan: Plan[Any], failure: FailureRecord) -> Plan[Any]:
-        """Make a dead-letter plan store its cause, without I/O. Override this if the plan moves instead of publishing.
+        """For the runtime: make a dead-letter plan store its cause, without I/O.
+
+        Override this if the plan moves instead of publishing.
 
         Args:
             plan: A plan from `decide` that dead-letters a delivery.
@@ -605,21 +607,24 @@ class Source(ABC, Generic[R]):
 
     @property
     def place(self) -> Hashable:
-        """The identity of the underlying queue. It is equal for sources of one broker that compete for messages."""
+        """For the runtime: the queue's identity, which is equal for sources of one broker that compete for messages."""
         return self
 
     # --- leases
 
     def renewal(self) -> float:
-        """Return the seconds until leases are next renewed, a third of `lease` by default. Called before each wait."""
+        """For the runtime: return the seconds until leases are next renewed, a third of `lease` by default.
+
+        This is called before each wait.
+        """
         return (self.lease or 0.0) / 3
 
     # --- returns that use no attempt
 
     def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[Any] | None:  # noqa: ARG002 -- for overrides
-        """Plan the return of a message that a `Breaker` does not hold responsible for its failure, without I/O.
+        """For the runtime: plan the return of a message that a `Breaker` does not hold responsible for its failure.
 
-        The plan must use no attempt, must not wait in this process, and must not risk the message.
+        This does no I/O. The plan must use no attempt, must not wait in this process, and must not risk the message.
 
         Args:
             delivery: The delivery to return.
@@ -646,7 +651,10 @@ class Source(ABC, Generic[R]):
         return {}
 
     def identify(self, delivery: Delivery[Any]) -> Hashable:
-        """Return a small value by which a `Breaker` recognizes a returning message; `Delivery.id` by default."""
+        """For the runtime: return a small value by which a `Breaker` recognizes a returning message.
+
+        The default is `Delivery.id`.
+        """
         return delivery.id
 
     # --- handler transactions
@@ -658,7 +666,7 @@ class Source(ABC, Generic[R]):
     # --- stored delays
 
     def storage(self) -> tuple[Source[Any], Publisher]:
-        """Prepare this source to keep delayed copies for `Stored`.
+        """For the runtime: prepare this source to keep delayed copies for `Stored`.
 
         Returns:
             The source to use as a `store`, and a publisher to it that honors `deliver_after`.
@@ -671,7 +679,7 @@ class Source(ABC, Generic[R]):
         )
 
     def forwarded(self, delivery: Delivery[Any]) -> Publish:
-        """Convert a due copy into a publish step, without I/O. Implement this method if `store` is set.
+        """For the runtime: convert a due copy into a publish step, without I/O. Implement this if `store` is set.
 
         Args:
             delivery: A delivery from `store`.
@@ -685,7 +693,7 @@ class Source(ABC, Generic[R]):
         raise NotImplementedError(f"{type(self).__name__} must implement forwarded() if it sets store")
 
     def brokers(self) -> Sequence[Broker]:
-        """Return the brokers that must be open: the source's broker, and any that stores its delayed copies."""
+        """For the runtime: return the brokers that must be open: its own, and any that stores its delayed copies."""
         return (self.broker,)
 
     # --- limits and job sets
