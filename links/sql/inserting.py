@@ -173,11 +173,22 @@ def check_style(style: Style) -> None:
         raise ValueError(f"style must be 'text', 'named' or 'pyformat', not {style!r}")
 
 
-class _JobOptions(TypedDict, total=False):
+class _MessageOptions(TypedDict, total=False):
+    """The options of every function that writes a message, for its overloads. The other classes add to them."""
+
     key: str | None
     delay: Duration | None
     due: datetime | None
     priority: int | None
+
+
+class _NewRowOptions(_MessageOptions, total=False):
+    id: Any
+    once: bool
+    unique_key: str | None
+
+
+class _JobOptions(_MessageOptions, total=False):
     notify: bool | None
 
 
@@ -193,26 +204,16 @@ class _ManyOptions(_JobManyOptions, total=False):
     group: str | None
 
 
-class _JobInsertOptions(_JobManyOptions, total=False):
+class _JobInsertOptions(_JobManyOptions, _NewRowOptions, total=False):
     after: str | None
-    id: Any
-    once: bool
-    unique_key: str | None
 
 
 class _InsertOptions(_JobInsertOptions, total=False):
     group: str | None
 
 
-class _StatementOptions(TypedDict, total=False):
-    key: str | None
-    delay: Duration | None
-    due: datetime | None
-    id: Any
-    once: bool
+class _StatementOptions(_NewRowOptions, total=False):
     style: Style
-    priority: int | None
-    unique_key: str | None
 
 
 class _Destination(NamedTuple):
