@@ -22,6 +22,7 @@ import trio.testing
 from actors import App, Instrument, Job, Limit
 from actors.errors import LinkGaveUp
 from actors.events import HandlerRaised
+from actors.testing import BlockingAppTest
 from links.memory import MemoryBroker
 from links.sql import SqlBroker, Table
 from settlement import Breaker, DeadLetter, Drop, FailureRecord, Policy, RetryAfter
@@ -865,6 +866,13 @@ def run(monkeypatch, tmp_path):
 
 def test_every_parameter_has_a_row():
     assert {each.values[0] for each in ROWS} == set(IS_OPTION)
+
+
+@pytest.mark.parametrize("method", ["publish", "publish_many"])
+def test_a_synchronous_test_publishes_with_the_parameters_of_the_app(method):
+    """Both spell them out, because Jedi does not complete the keys of a `TypedDict`."""
+    app, blocking = ([*inspect.signature(getattr(each, method)).parameters.values()] for each in (App, BlockingAppTest))
+    assert blocking == app
 
 
 @pytest.mark.parametrize(("parameter", "check"), ROWS)
