@@ -33,9 +33,10 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "links.job": {"settlement", "links.typed_json", "links.abc", "links.sql.tables.jobs.place_of"},
     "links.local_limits": {"trio", "settlement", "links.abc"},
     "links.runtime": {"links.abc"},
+    "links.storing_publisher": {"trio", "settlement", "links.abc", "links.errors"},
     "links.typed_json": {"links.base.extras", "msgspec"},
-    "links.memory": SHARED,
-    "links.sql": SHARED | {"psycopg", "pymysql"},
+    "links.memory": SHARED | {"links.storing_publisher"},
+    "links.sql": SHARED | {"links.storing_publisher", "psycopg", "pymysql"},
     "links.amqp": SHARED | {"links.due_times", "cproton", "proton"},
     "links.pubsub": SHARED | {"links.due_times", "asyncio", "trio_asyncio", "grpc", "google"},
     "links.testing.pytest_plugin": {

@@ -1,5 +1,7 @@
 """Priorities, returned ids and unique keys behave alike in memory, through a publisher and in a transaction."""
 
+from datetime import UTC, datetime
+
 import pytest
 import trio
 
@@ -186,6 +188,15 @@ async def test_bad_input_names_its_cause_and_changes_nothing(queue):
         with pytest.raises((ValueError, PublishNotAccepted), match="priority must be an integer"):
             await queue.jobs.replace("k", b"bad", priority=priority)
     assert await queue.bodies() == [b"kept"]
+
+
+async def test_every_call_takes_a_due_time(queue):
+    for name, year in [("past", 2000), ("future", 2200)]:
+        due = datetime(year, 1, 1, tzinfo=UTC)
+        await queue.jobs.publish(f"plain {name}".encode(), due=due)
+        await queue.jobs.publish_unique(f"unique {name}", f"unique {name}".encode(), due=due)
+        await queue.jobs.replace(f"replaced {name}", f"replaced {name}".encode(), due=due)
+    assert sorted(await queue.bodies()) == [b"plain past", b"replaced past", b"unique past"]
 
 
 async def test_concurrent_publishers_get_their_own_priorities(queue):

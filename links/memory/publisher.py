@@ -2,27 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import TypeVar
 
 import attrs
 import trio
 
-from links.abc import SchedulingPublisher, require_trio
+from links.abc import require_trio
 from links.errors import LinkBroken, PublishNotAccepted
 from links.memory.store import MemoryStore, StoringBroker
-from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, check_unique_key
-from settlement.outcomes import Duration, due_time
+from links.storing_publisher import StoringPublisher
+from settlement.delivery import OutgoingMessage
+from settlement.outcomes import aware
 
 T = TypeVar("T")
 
 
-class MemoryPublisher(SchedulingPublisher):
+class MemoryPublisher(StoringPublisher):
     """A publisher to an in-memory queue, created by `MemoryBroker.publisher`.
 
-    Applications call `publish`, `publish_many` and `send`, or use unique keys with `publish_unique`, `replace` and
-    `cancel`. The runtime uses the other methods for schedules and job sets.
+    Call `publish` or `publish_many`, or use unique keys with `publish_unique`, `replace` and `cancel`, as on a queue
+    table. Delays follow trio's clock, and due times the one that `MemoryBroker.set_time` sets. A missing priority
+    counts as 0. Injected faults count a call of `publish_many` as one publish.
     """
 
     def __init__(self, broker: StoringBroker, name: str) -> None:
@@ -35,173 +37,22 @@ class MemoryPublisher(SchedulingPublisher):
     def __repr__(self) -> str:
         return f"<MemoryPublisher to {self.name!r} on {self.broker.name}>"
 
-    async def publish(
-        self,
-        body: bytes,
-        headers: Mapping[str, bytes] = NO_HEADERS,
-        *,
-        key: str | None = None,
-        delay: Duration | None = None,
-        due: datetime | None = None,
-        priority: int | None = None,
-        return_id: bool = False,
-        member_of: str | None = None,
-    ) -> str | None:
-        """Add a message to the queue; see `links.abc.Publisher.publish`.
-
-        Args:
-            body: The message body.
-            headers: The message headers.
-            key: The partition key, if any.
-            delay: How long to postpone delivery by trio's clock, as non-negative seconds or a `timedelta`.
-            due: The earliest delivery time, as a timezone-aware `datetime`. See `MemoryBroker.set_time`.
-            priority: Lower values are delivered first. None counts as 0.
-            return_id: Whether to return the id.
-            member_of: The name of the job set that the message joins.
-
-        Returns:
-            With `return_id`, the message's id, as in `Delivery.id`. Otherwise None.
-
-        Raises:
-            ValueError: If `delay` or `due` is invalid, or both are given.
-
-        Cancellation:
-            Nothing is stored.
-        """
-        require_trio("publish()")
-        message = OutgoingMessage(body, headers, key, self._delay(delay, due), priority=priority, member_of=member_of)
-        if return_id:
-            return await self._write(lambda store: store.add(message).id)
-        await self.send(message)
-        return None
-
-    async def publish_many(self, messages: Sequence[OutgoingMessage | bytes]) -> None:
-        """Add all the messages or none, as a queue table does. Injected faults count this as one publish.
-
-        Args:
-            messages: Message bodies, or `OutgoingMessage` objects. Set `deliver_after` on a message to delay it.
-
-        Raises:
-            PublishNotAccepted: If the queue is closed, or a message is invalid; the error gives its position.
-            LinkBroken: If the connection or the confirmation was lost.
-            NotConnected: If the broker is not open.
-
-        Cancellation:
-            Nothing is stored.
-        """
-        require_trio("publish_many()")
-        outgoing = [each if isinstance(each, OutgoingMessage) else OutgoingMessage(each) for each in messages]
-        for number, message in enumerate(outgoing, 1):
-            try:
-                check_message(message, priorities=True, sets=True)
-            except ValueError as error:
-                raise PublishNotAccepted(f"{self.name!r}, message {number} of {len(outgoing)}: {error}") from None
-        if outgoing:
-            await self._write(lambda store: [*map(store.add, outgoing)])
-        else:
-            await trio.lowlevel.checkpoint()
-
     async def send(self, message: OutgoingMessage) -> None:
-        """Add a message to the queue; see `links.abc.Publisher.send`.
+        """Add an `OutgoingMessage` to the queue.
+
+        Args:
+            message: The message.
+
+        Raises:
+            PublishNotAccepted: Nothing was stored, because the message is invalid or the queue is closed.
+            LinkBroken: The connection or the confirmation was lost.
+            NotConnected: The broker is not open.
 
         Cancellation:
             Nothing is stored, because the message is added after any simulated latency.
         """
         require_trio("send()")
         await self._write(lambda store: store.add_sent(message))
-
-    async def publish_unique(
-        self,
-        unique_key: str,
-        body: bytes,
-        headers: Mapping[str, bytes] = NO_HEADERS,
-        *,
-        key: str | None = None,
-        delay: Duration | None = None,
-        due: datetime | None = None,
-        priority: int | None = None,
-        member_of: str | None = None,
-    ) -> bool:
-        """Add a message, unless one in the queue has its unique key; see `links.sql.SqlPublisher.publish_unique`.
-
-        Args:
-            unique_key: Text of 1 to 255 characters.
-            body: The message body.
-            headers: The message headers.
-            key: The partition key, if any.
-            delay: How long to postpone delivery by trio's clock, as non-negative seconds or a `timedelta`.
-            due: The earliest delivery time, as a timezone-aware `datetime`. See `MemoryBroker.set_time`.
-            priority: Lower values are delivered first. None counts as 0.
-            member_of: The name of the job set that the message joins. One that has the key already stays in its own.
-
-        Returns:
-            True if the message was added, or False if the key was in use.
-
-        Raises:
-            ValueError: If `unique_key`, `delay` or `due` is invalid.
-
-        Cancellation:
-            Nothing is stored.
-        """
-        require_trio("publish_unique()")
-        message = OutgoingMessage(body, headers, key, self._delay(delay, due), priority=priority, member_of=member_of)
-        _checked(unique_key, message)
-        return await self._write(lambda store: store.add_unique(message, unique_key) is not None)
-
-    async def replace(
-        self,
-        unique_key: str,
-        body: bytes,
-        headers: Mapping[str, bytes] = NO_HEADERS,
-        *,
-        key: str | None = None,
-        delay: Duration | None = None,
-        due: datetime | None = None,
-        priority: int | None = None,
-        keep_due: bool = False,
-    ) -> None:
-        """Add a message, in place of any waiting one with its unique key; see `links.sql.SqlPublisher.replace`.
-
-        Unlike a row, the message always gets a new id. It stays in the job set of the one that it replaces.
-
-        Args:
-            unique_key: Text of 1 to 255 characters.
-            body: The message body.
-            headers: The message headers.
-            key: The partition key, if any.
-            delay: How long to postpone delivery by trio's clock, as non-negative seconds or a `timedelta`.
-            due: The earliest delivery time, as a timezone-aware `datetime`. See `MemoryBroker.set_time`.
-            priority: Lower values are delivered first. None counts as 0.
-            keep_due: Whether to keep the due time of a waiting message if that is earlier.
-
-        Raises:
-            ValueError: If `unique_key`, `delay` or `due` is invalid.
-
-        Cancellation:
-            Nothing is stored.
-        """
-        require_trio("replace()")
-        message = _checked(unique_key, OutgoingMessage(body, headers, key, self._delay(delay, due), priority=priority))
-        await self._write(lambda store: store.replace(message, unique_key, keep_due=keep_due))
-
-    async def cancel(self, unique_key: str) -> bool:
-        """Remove the waiting message that has a unique key; see `links.sql.SqlPublisher.cancel`.
-
-        Args:
-            unique_key: The key that the message was published with.
-
-        Returns:
-            True if the message was removed. False if no message has the key, or it is in flight.
-
-        Raises:
-            ValueError: If `unique_key` is invalid.
-
-        Cancellation:
-            Nothing is removed.
-        """
-        require_trio("cancel()")
-        check_unique_key(unique_key)
-        return await self._write(lambda store: store.withdraw(unique_key))
 
     async def current_time(self) -> datetime:
         """For the runtime: read the broker's clock; see `links.abc.SchedulingPublisher.current_time`.
@@ -219,10 +70,10 @@ class MemoryPublisher(SchedulingPublisher):
         Cancellation:
             Nothing is stored.
         """
-        _checked(unique_key, message)
+        self._check_keyed(unique_key, message)
 
         def add(store: MemoryStore) -> bool:
-            delay = self._delay(None, due)
+            delay = self._delay(aware("due", due))
             if not delay:
                 return False
             return store.add_unique(attrs.evolve(message, deliver_after=delay), unique_key) is not None
@@ -238,7 +89,7 @@ class MemoryPublisher(SchedulingPublisher):
         Cancellation:
             Nothing is stored.
         """
-        _checked(after, message)
+        self._check_keyed(after, message)
         await self._write(lambda store: store.add_closing(message, after))
 
     async def list_ticks(self, names: Sequence[str]) -> Sequence[str]:  # noqa: ARG002 -- all keys will do
@@ -259,12 +110,34 @@ class MemoryPublisher(SchedulingPublisher):
         """
         return await self.cancel(unique_key)
 
-    def _delay(self, delay: Duration | None, due: datetime | None) -> float | None:
-        """Convert `delay` or `due` to seconds from now by the broker's clock, or None if neither is given."""
-        when = due_time(delay, due)
-        if isinstance(when, datetime):
-            return max((when - self._broker.current_time()).total_seconds(), 0.0)
-        return when
+    async def _add(self, message: OutgoingMessage, due: datetime | None, *, return_id: bool) -> str | None:
+        timed = self._timed(message, due)
+        added = await self._write(lambda store: store.add(timed))
+        return added.id if return_id else None
+
+    async def _add_all(self, messages: Sequence[OutgoingMessage]) -> None:
+        await self._write(lambda store: [*map(store.add, messages)])
+
+    async def _add_unique(self, unique_key: str, message: OutgoingMessage, due: datetime | None) -> bool:
+        timed = self._timed(message, due)
+        return await self._write(lambda store: store.add_unique(timed, unique_key) is not None)
+
+    async def _replace(
+        self, unique_key: str, message: OutgoingMessage, due: datetime | None, *, keep_due: bool
+    ) -> None:
+        timed = self._timed(message, due)
+        await self._write(lambda store: store.replace(timed, unique_key, keep_due=keep_due))
+
+    async def _cancel(self, unique_key: str) -> bool:
+        return await self._write(lambda store: store.withdraw(unique_key))
+
+    def _timed(self, message: OutgoingMessage, due: datetime | None) -> OutgoingMessage:
+        """Return the message with its due time, if it has one, as a delay."""
+        return message if due is None else attrs.evolve(message, deliver_after=self._delay(due))
+
+    def _delay(self, due: datetime) -> float:
+        """Return the seconds until a time by the broker's clock, or 0 if that has passed."""
+        return max((due - self._broker.current_time()).total_seconds(), 0.0)
 
     async def _write(self, change: Callable[[MemoryStore], T]) -> T:
         """Wait for the connection and any injected latency, then apply `change` to the queue and return its result."""
@@ -300,12 +173,3 @@ class MemoryPublisher(SchedulingPublisher):
                 "(injected by lose_confirmations)"
             )
         return result
-
-
-def _checked(unique_key: str, message: OutgoingMessage) -> OutgoingMessage:
-    check_unique_key(unique_key)
-    try:
-        check_message(message, priorities=True, sets=True)
-    except ValueError as error:
-        raise PublishNotAccepted(str(error)) from None
-    return message

@@ -12,7 +12,7 @@ from decimal import Context
 from functools import partial
 from typing import Any
 
-from links.abc import Broker, Publisher, SchedulingPublisher
+from links.abc import Broker, Publisher
 from links.errors import LinkBroken, LinkRefused, OperationFailed, PublishNotAccepted
 from links.runtime import keep_open, trio_function
 from links.sql.connections.submissions import Submission
@@ -28,8 +28,9 @@ from links.sql.writing import keyed_writes, ticks
 from links.sql.writing.publish import Insert, NewMessage
 from links.sql.writing.set_listing import needs_set_listing
 from links.sql.writing.unique_keys import KeyAction, check_table_for
+from links.storing_publisher import StoringPublisher
 from settlement.attempts import REPLAY_HEADER
-from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message, check_unique_key, publishable
+from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, publishable
 from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, WORKER_HEADER
 from settlement.outcomes import PARKED, Ack, Duration, Outcome, due_time
 from settlement.sets import second_closing_job
@@ -47,15 +48,15 @@ _NUMBER = Context(prec=100, traps=[])
 """The decimal context in which JSON numbers are normalized, so that 1.0 and 1 have the same hash."""
 
 
-class SqlPublisher(SchedulingPublisher):
+class SqlPublisher(StoringPublisher):
     """A publisher for one table, or one group in it. Get one from `SqlBroker.publisher`.
+
+    Call `publish` or `publish_many`, or use unique keys with `publish_unique`, `replace` and `cancel`. Each message is
+    a row, and is stored once its transaction has committed. Delays and due times follow the database's clock.
 
     Concurrent calls of `publish` and `publish_unique` share round trips. On PostgreSQL, so do those of `publish_once`,
     `cancel` and `replace`. The methods for unique keys share none in a FIFO table, and nor does a `replace` that moves
-    its message to the end of an ordered key.
-
-    Applications use `publish`, `publish_many`, `send`, `publish_once`, `publish_unique`, `replace` and `cancel`. The
-    other methods are for the runtime.
+    its message to the end of an ordered key. On MySQL and MariaDB, a `publish` with `return_id` shares no statement.
     """
 
     checks_access = True
@@ -71,72 +72,6 @@ class SqlPublisher(SchedulingPublisher):
 
     def __repr__(self) -> str:
         return f"<SqlPublisher to {self.name!r} on {self.broker.name}>"
-
-    async def publish(
-        self,
-        body: bytes,
-        headers: Mapping[str, bytes] = NO_HEADERS,
-        *,
-        key: str | None = None,
-        delay: Duration | None = None,
-        due: datetime | None = None,
-        priority: int | None = None,
-        return_id: bool = False,
-        member_of: str | None = None,
-    ) -> str | None:
-        """Insert one message and wait for the commit.
-
-        If the broker is reconnecting, the call waits for it. Use a cancel scope to limit the wait.
-
-        Args:
-            body: The message body. In row mode, a JSON object of column values.
-            headers: The message's headers. Needs a `headers` column.
-            key: The message's partition key. Needs a `partition_key` column.
-            delay: How long to postpone delivery by the database's clock, as non-negative seconds or a `timedelta`.
-                Needs a `retry_after` column.
-            due: The earliest delivery time, as a timezone-aware `datetime`. A time in the past means immediately. Needs
-                a `retry_after` column.
-            priority: Lower values are claimed first. Needs a `priority` column.
-            return_id: Whether to return the id. On MySQL and MariaDB, the insert then shares no statement with others.
-            member_of: The name of the job set that the message joins. Needs a `member_of` column.
-
-        Returns:
-            With `return_id`, the new row's id as text, as in `Delivery.id`. Otherwise None.
-
-        Raises:
-            ValueError: `delay` or `due` is invalid, or both are given.
-            PublishNotAccepted: Nothing was written. See `send` for the causes.
-            LinkBroken: The connection was lost. The row may or may not have been inserted.
-            NotConnected: The broker is not open.
-
-        Cancellation:
-            An insert that has already started may still commit.
-        """
-        when = due_time(delay, due)
-        if isinstance(when, datetime) or return_id:
-            new = NewMessage(OutgoingMessage(body, headers, key, priority=priority, member_of=member_of), when)
-            insert = await self._insert([new], returning=return_id)
-            return name_of(insert.id) if return_id else None
-        await self.send(OutgoingMessage(body, headers, key, when, priority=priority, member_of=member_of))
-        return None
-
-    async def publish_many(self, messages: Sequence[OutgoingMessage | bytes]) -> None:
-        """Insert several messages in one transaction.
-
-        Args:
-            messages: Message bodies, or `OutgoingMessage` objects. Set `deliver_after` on a message to delay it.
-
-        Raises:
-            PublishNotAccepted: Nothing was written. If one message was the cause, the error gives its position.
-            LinkBroken: The connection was lost. Either all rows were inserted or none.
-            NotConnected: The broker is not open.
-
-        Cancellation:
-            Either all rows are inserted or none.
-        """
-        outgoing = (each if isinstance(each, OutgoingMessage) else OutgoingMessage(each) for each in messages)
-        if rows := [NewMessage(message, message.deliver_after) for message in outgoing]:
-            await self._insert(rows)
 
     async def send(self, message: OutgoingMessage) -> None:
         """Insert an `OutgoingMessage`, wait for the commit, and wake this broker's consumer of the queue.
@@ -154,6 +89,7 @@ class SqlPublisher(SchedulingPublisher):
         Cancellation:
             An insert that has already started may still commit.
         """
+        self._check(message)
         await self._insert([NewMessage(message, message.deliver_after)])
 
     async def publish_once(
@@ -196,121 +132,12 @@ class SqlPublisher(SchedulingPublisher):
             An insert that has already started may still commit. Call again with the same id.
         """
         new = NewMessage(OutgoingMessage(body, headers, key, priority=priority), due_time(delay, due), id)
-        self._check([new])
+        self._check(new.message)
         insert = keyed_writes.InsertOnce(self.database.writer(self.table), self.group, new)
         await self._run(insert)
         return insert.inserted
 
-    async def publish_unique(
-        self,
-        unique_key: str,
-        body: bytes,
-        headers: Mapping[str, bytes] = NO_HEADERS,
-        *,
-        key: str | None = None,
-        delay: Duration | None = None,
-        due: datetime | None = None,
-        priority: int | None = None,
-        member_of: str | None = None,
-    ) -> bool:
-        """Insert a message, unless a row has its unique key. Needs a `unique_key` column.
-
-        A row keeps its key while it waits, is in flight or is retried, and for as long as it stays in the table with
-        `processed_at` or `dead_at` set. To detect duplicates by the row's id, which needs no further column, use
-        `publish_once`.
-
-        Args:
-            unique_key: Text of 1 to 255 characters, which is compared exactly, and within the group.
-            body: The message body. In row mode, a JSON object of column values.
-            headers: The message's headers.
-            key: The message's partition key.
-            delay: How long to postpone delivery. See `publish`.
-            due: The earliest delivery time. See `publish`.
-            priority: The message's priority. See `publish`.
-            member_of: The message's job set. See `publish`. A row that has the key already stays in its own set.
-
-        Returns:
-            True if the row was inserted, or False if the key was in use.
-
-        Raises:
-            ValueError: `unique_key`, `delay` or `due` is invalid.
-            PublishNotAccepted: Nothing was written, because the table lacks a column or the unique index, or for one of
-                the causes under `send`.
-            LinkBroken: The connection was lost, and the result is unknown.
-            NotConnected: The broker is not open.
-
-        Cancellation:
-            A write that has already started may still commit.
-        """
-        message = OutgoingMessage(body, headers, key, priority=priority, member_of=member_of)
-        return await self._insert_keyed(NewMessage(message, due_time(delay, due)), unique_key, KeyAction.KEEP)
-
-    async def replace(
-        self,
-        unique_key: str,
-        body: bytes,
-        headers: Mapping[str, bytes] = NO_HEADERS,
-        *,
-        key: str | None = None,
-        delay: Duration | None = None,
-        due: datetime | None = None,
-        priority: int | None = None,
-        keep_due: bool = False,
-    ) -> None:
-        """Insert a message, in place of any waiting one with its unique key. Needs `unique_key` and `locked_until`.
-
-        A waiting row keeps its id, and starts again at its first attempt. In row mode, it keeps the values that the
-        body leaves out. A row that is in flight, finished or dead only gives up its key, and a new row is inserted. In
-        an ordered table, a waiting row is cancelled instead, unless `keep_due` is set, so the message goes last.
-
-        Args:
-            unique_key: Text of 1 to 255 characters, which is compared exactly, and within the group.
-            body: The message body. In row mode, a JSON object of column values.
-            headers: The message's headers.
-            key: The message's partition key.
-            delay: How long to postpone delivery. See `publish`.
-            due: The earliest delivery time. See `publish`.
-            priority: The message's priority. See `publish`.
-            keep_due: Whether a waiting row keeps its due time if that is earlier. Otherwise constant replacements
-                postpone the message forever.
-
-        Raises:
-            ValueError: `unique_key`, `delay` or `due` is invalid.
-            PublishNotAccepted: Nothing was written, because the table lacks a column or the unique index, or for one of
-                the causes under `send`.
-            LinkBroken: The connection was lost, and the result is unknown.
-            NotConnected: The broker is not open.
-
-        Cancellation:
-            A write that has already started may still commit.
-        """
-        new = NewMessage(OutgoingMessage(body, headers, key, priority=priority), due_time(delay, due))
-        await self._insert_keyed(new, unique_key, KeyAction.REPLACE_KEEPING_DUE if keep_due else KeyAction.REPLACE)
-
-    async def cancel(self, unique_key: str) -> bool:
-        """Finish the waiting row that has a unique key, as `Drop` would. Needs `unique_key` and `locked_until`.
-
-        Args:
-            unique_key: The key that the message was published with. It is free afterwards.
-
-        Returns:
-            True if the message was cancelled. False if no row has the key, or it is in flight, finished or dead.
-
-        Raises:
-            ValueError: `unique_key` is invalid.
-            PublishNotAccepted: The table lacks a column or the unique index. Nothing was written.
-            OperationFailed: The database rejected the statement, for example because of a foreign key.
-            LinkBroken: The connection was lost, and the result is unknown. Call again.
-            NotConnected: The broker is not open.
-
-        Cancellation:
-            A write that has already started may still commit.
-        """
-        check_unique_key(unique_key)
-        check_table_for(self.table, KeyAction.CANCEL)
-        return await self.cancel_tick(unique_key)
-
-    # --- for the runtime; the API reference lists members in the order of this file
+    # --- for the runtime
 
     async def cancel_tick(self, unique_key: str) -> bool:
         """For the runtime: cancel a schedule's row that is not due yet. Unlike `cancel`, this needs no leases.
@@ -350,9 +177,9 @@ class SqlPublisher(SchedulingPublisher):
         Cancellation:
             An insert that has already started may still commit.
         """
-        return await self._insert_keyed(
-            NewMessage(message, due_time(None, due)), unique_key, KeyAction.KEEP, ahead=True
-        )
+        new = NewMessage(message, due_time(None, due))
+        self._check_keyed(unique_key, message)
+        return await self._insert_keyed(new, unique_key, KeyAction.KEEP, ahead=True)
 
     async def publish_closing(self, after: str, message: OutgoingMessage) -> None:
         """For the runtime: insert the closing job of the set `after`, which is parked until the set has ended.
@@ -363,6 +190,7 @@ class SqlPublisher(SchedulingPublisher):
         Cancellation:
             An insert that has already started may still commit.
         """
+        self._check_keyed(after, message)
         dialect = self.database.dialect
 
         async def check_others(session: Session) -> None:
@@ -436,8 +264,27 @@ class SqlPublisher(SchedulingPublisher):
         except OperationFailed as error:
             raise LinkRefused(f"{error}. {needs_set_listing(self.table)}") from error.__cause__
 
+    async def _add(self, message: OutgoingMessage, due: datetime | None, *, return_id: bool) -> str | None:
+        insert = await self._insert([_new(message, due)], returning=return_id)
+        return name_of(insert.id) if return_id else None
+
+    async def _add_all(self, messages: Sequence[OutgoingMessage]) -> None:
+        await self._insert([_new(message, None) for message in messages])
+
+    async def _add_unique(self, unique_key: str, message: OutgoingMessage, due: datetime | None) -> bool:
+        return await self._insert_keyed(_new(message, due), unique_key, KeyAction.KEEP)
+
+    async def _replace(
+        self, unique_key: str, message: OutgoingMessage, due: datetime | None, *, keep_due: bool
+    ) -> None:
+        action = KeyAction.REPLACE_KEEPING_DUE if keep_due else KeyAction.REPLACE
+        await self._insert_keyed(_new(message, due), unique_key, action)
+
+    async def _cancel(self, unique_key: str) -> bool:
+        check_table_for(self.table, KeyAction.CANCEL)
+        return await self.cancel_tick(unique_key)
+
     async def _insert(self, messages: Sequence[NewMessage], *, returning: bool = False) -> Insert:
-        self._check(messages)
         if self._has_members(messages):
             await self.list_for_sets()
         writer = self.database.writer(self.table)
@@ -445,9 +292,7 @@ class SqlPublisher(SchedulingPublisher):
         return await self._run(Insert(writer, self.group, messages, returning=returning, notifying=notifying))
 
     async def _insert_keyed(self, new: NewMessage, unique_key: str, action: KeyAction, *, ahead: bool = False) -> bool:
-        check_unique_key(unique_key)
         check_table_for(self.table, action)
-        self._check([new])
         if self._has_members([new]):
             await self.list_for_sets()
         writer = self.database.writer(self.table)
@@ -457,14 +302,6 @@ class SqlPublisher(SchedulingPublisher):
 
     def _has_members(self, messages: Sequence[NewMessage]) -> bool:
         return self.table.member_of is not None and any(new.message.member_of is not None for new in messages)
-
-    def _check(self, messages: Sequence[NewMessage]) -> None:
-        for number, new in enumerate(messages, 1):
-            try:
-                check_message(new.message, priorities=True, sets=True)
-            except ValueError as error:
-                which = f", message {number} of {len(messages)}" if len(messages) > 1 else ""
-                raise PublishNotAccepted(f"{self.name!r}{which}: {error}") from None
 
     async def _run(self, insert: Insert) -> Insert:
         check_inserted(await self.database.execute(insert, insert.lane, self._on_inserted), repr(self.name))
@@ -477,6 +314,10 @@ class SqlPublisher(SchedulingPublisher):
             self.database.published(self.table.name, self.group)
         elif insert.notified or submission.uncertain:
             self.database.wake(self.table.name, self.group)
+
+
+def _new(message: OutgoingMessage, due: datetime | None) -> NewMessage:
+    return NewMessage(message, message.deliver_after if due is None else due)
 
 
 def check_inserted(submission: Submission[Insert], subject: str) -> None:
