@@ -24,7 +24,6 @@ from actors.errors import LinkGaveUp
 from actors.events import DrainStarted, EventDispatcher, Observer
 from actors.reporting.blocking import BlockingWatch
 from actors.reporting.health import Health, Problem, RunningCall, Statistics
-from actors.reporting.waiting import wait_for, wait_until
 from actors.running_subscription import RunningSubscription
 from actors.schedules.schedule import Schedule
 from actors.schedules.scheduler import RunningSchedule, Scheduler, schedulers_of, warn_of_doubtful_times
@@ -34,6 +33,7 @@ from actors.supervision.connection import Connection
 from actors.supervision.drain import Drain
 from actors.supervision.startup import StartUp
 from actors.supervision.supervisor import RestartLimits, Supervisor
+from actors.waiting import wait_for, wait_until
 from links.abc import Broker, ConnectionState, PauseTable, Publisher, log, require_trio
 from links.base.cleanup import CleanupLimit
 from links.base.sharing import Role

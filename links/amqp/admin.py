@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from links.abc import Depth, Publisher, QueueAdmin, Received, log
 from links.amqp.addresses import Queue, Raw, Topic, is_qualified
+from links.amqp.capacity import ArtemisCapacity, RabbitCapacity
 from links.amqp.connections.base_broker import BaseBroker
 from links.amqp.consuming.advice import CopyNeed
-from links.amqp.consuming.capacity import ArtemisCapacity, RabbitCapacity
 from links.amqp.deliveries import raw_of
 from links.amqp.jobs.source import JobSource
 from links.amqp.publisher import AmqpPublisher, Encoded

@@ -38,12 +38,12 @@ from links.sql.consuming.polling import AUTOMATIC
 from links.sql.database import Database, DjangoDatabase
 from links.sql.dialect import Dialect
 from links.sql.django.while_testing import is_configured, remember_names
+from links.sql.job_or_table import table_and_group
 from links.sql.own_tables.inbox import InboxTable
 from links.sql.own_tables.limits import Limits, SqlLimitStore
 from links.sql.own_tables.pauses import Pauses
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue, options_of, with_lease
-from links.sql.schemas.job_or_table import table_and_group
 from links.sql.sets.store import set_store
 from links.sql.tables.jobs import choose_table, dead_letter_group
 from links.sql.tables.table import OutboxTable, Table

@@ -15,8 +15,8 @@ import attrs
 from links.base.replacing import check_not_in_memory
 from links.errors import TransactionUsageError
 from links.job import Job
+from links.sql.job_or_table import table_and_group
 from links.sql.model.codec import dump_headers, load_row, name_of
-from links.sql.schemas.job_or_table import table_and_group
 from links.sql.tables.table import InboxColumns, Table, inserting_module, only_payloads_differ, roles_in_sets
 from links.sql.transaction import SqlConnection
 from links.sql.writing.connection_types import Awaited, Blocking

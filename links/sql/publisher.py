@@ -15,6 +15,7 @@ from typing import Any
 from links.abc import Broker, Publisher
 from links.errors import LinkBroken, LinkRefused, OperationFailed, PublishNotAccepted
 from links.runtime import keep_open, trio_function
+from links.sql import ticks
 from links.sql.connections.submissions import Submission
 from links.sql.consuming.handler_transactions import ClaimHandle, handle_of
 from links.sql.database import Database
@@ -24,7 +25,7 @@ from links.sql.model.session import Parameters, Result, Session
 from links.sql.model.timing import TIMING
 from links.sql.schemas.prepared import EveryRowFails
 from links.sql.tables.table import Table, takes_part_in_sets
-from links.sql.writing import keyed_writes, ticks
+from links.sql.writing import keyed_writes
 from links.sql.writing.publish import Insert, NewMessage
 from links.sql.writing.set_listing import needs_set_listing
 from links.sql.writing.unique_keys import KeyAction, check_table_for

@@ -8,7 +8,7 @@ from typing import Final
 
 import attrs
 
-from links.amqp.consuming.capacity import drops_head, usable_part
+from links.amqp.capacity import drops_head, usable_part
 from links.amqp.engine.handles import Arrival
 from links.amqp.vendors.rabbitmq import QueueInfo
 from settlement.prefetch import MAX_BYTES, replaceable

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import attrs
 
-from links.amqp.consuming.capacity import drops_head, drops_when_full, usable_part
+from links.amqp.capacity import drops_head, drops_when_full, usable_part
 from links.amqp.consuming.holding import MAX_HELD, HoldLimit, hold_limit
 from links.amqp.vendors.artemis import ArtemisQueue
 from links.amqp.vendors.rabbitmq import Peer, QueueInfo, releases_freely

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from links.amqp.consuming.capacity import drops_head
+from links.amqp.capacity import drops_head
 from links.amqp.vendors.artemis import ArtemisQueue
 from links.amqp.vendors.rabbitmq import Peer, QueueInfo, delays_natively, highest_priority
 from settlement.amqp_jobs import priorities

@@ -14,9 +14,9 @@ from typing import Any, TypeAlias, TypeVar, overload
 from links.abc import Source
 from links.base.replacing import redirected
 from links.runtime import resources_of, trio_function, with_resources
+from links.sql.arguments import check_handler, check_name
 from links.sql.broker import SqlBroker
 from links.sql.inbox.consumer import Consumer
-from links.sql.model.arguments import check_handler, check_name
 from links.sql.own_tables.inbox import InboxTable
 from links.sql.transaction import check_isolation
 from links.sql.writing.inbox_ids import MessageId, text_problem

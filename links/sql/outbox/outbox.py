@@ -20,10 +20,10 @@ from links.abc import Publisher, log
 from links.either_loop import on_either_loop
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, OperationFailed, PublishNotAccepted
 from links.runtime import trio_function
+from links.sql.arguments import check_name
 from links.sql.broker import SqlBroker
 from links.sql.connections.mutexes import OutboxMutex
 from links.sql.inserting import application_row, check_style, insert_row
-from links.sql.model.arguments import check_name
 from links.sql.model.codec import name_of
 from links.sql.outbox.republish_backoff import RepublishBackoff
 from links.sql.outbox.store import RECEIPTS, OutboxStore, Record, RecordContent, fingerprint_header

@@ -36,9 +36,9 @@ import trio
 from links.abc import log, log_fields
 from links.errors import LinkError, NotConnected, OperationFailed
 from links.runtime import resources_of, with_resources
+from links.sql.arguments import check_handler, check_name
 from links.sql.consuming.handler_transactions import ClaimHandle, after_transaction, handle_of, transaction_handle
 from links.sql.database import Database
-from links.sql.model.arguments import check_handler, check_name
 from links.sql.model.codec import name_of
 from links.sql.model.timing import TIMING
 from links.sql.outbox.store import OutboxStore, RecordContent, fingerprint_header, receipt_for
