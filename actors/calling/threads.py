@@ -1,8 +1,9 @@
-"""The threads in which the `def` handlers of one link session run.
+"""Runs the `def` handlers of one link session in threads, and waits for them when they cannot be cancelled.
 
 `trio.to_thread.run_sync` wakes a thread for each call, and then wakes trio for each result. For a quick handler, that
-costs more than the rest of the delivery. Here the threads share one queue, so a thread that holds the GIL makes one
-call after another. The request to report their results goes through the same queue, so one report covers them all.
+costs more than the rest of the delivery. The threads of `HandlerThreads` share one queue, so a thread that holds the
+GIL makes one call after another. The request to report their results goes through the same queue, so one report covers
+them all.
 
 There is a thread for every unfinished call. If a handler blocks, another thread therefore takes whatever is next in the
 queue. That holds for a report too, because the call that asks for it has just freed a thread.
@@ -11,10 +12,10 @@ Each thread is one long call of `trio.to_thread.run_sync`, so handlers can use `
 that long call is cancelled. This cannot be undone, so the thread takes no further calls. What a handler runs with
 `trio.from_thread.run` is cancelled in the same way, but does not see the deadline of `within` in advance.
 
-The outcome of a job's thread counts although it outlasts its lease, or a drain's grace period. A thread cannot be
-interrupted, so the drain has to wait for it in any case. If the worker were cancelled meanwhile, it would discard the
-thread's outcome, and finished work would be repeated. So the end of the grace period cancels only the wait for the
-thread, and the thread decides what follows:
+`ThreadCalls` lets the outcome of a job's thread count although it outlasts its lease, or a drain's grace period. A
+thread cannot be interrupted, so the drain has to wait for it in any case. If the worker were cancelled meanwhile, it
+would discard the thread's outcome, and finished work would be repeated. So the end of the grace period cancels only the
+wait for the thread, and the thread decides what follows:
 
 * If it returns or raises an error, the worker goes on as usual. The lease has been renewed in the meantime.
 * If it calls into trio, as `trio.from_thread.check_cancelled` does, it gets `trio.Cancelled`. When that ends the

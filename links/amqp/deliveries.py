@@ -150,6 +150,4 @@ def disposition(action: object, wall: float) -> Disposition:
             due = due_at(wall, delay)
             return Disposition(State.MODIFIED, failed=action.failed, annotations={DELIVERY_TIME: due})
         case _:
-            raise TypeError(
-                f"{action!r} is not an AMQP settlement action; use Accepted, Rejected or Modified from settlement.amqp"
-            )
+            raise TypeError(f"{action!r} is not an AMQP settlement action; take the plan from the source's decide()")
