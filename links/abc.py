@@ -52,9 +52,9 @@ from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, WORKER_HEADER, Fa
 from settlement.key_limits import KeysUse
 from settlement.ledger import FinalStatus
 from settlement.limits import Limit
-from settlement.outcomes import Duration, Retry, as_seconds
+from settlement.outcomes import Duration, Outcome, Retry, as_seconds
 from settlement.plans import Plan, Publish, Step
-from settlement.policy import Ending, Policy
+from settlement.policy import Policy
 from settlement.sets import Deletion, SetProgress, SetRoles
 from settlement.shares import LimitUse, Renewal, Request
 from settlement.waiting import JobChange, JobQuery, WaitingJob
@@ -503,7 +503,7 @@ class Source(ABC, Generic[R]):
         """
 
     @abstractmethod
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
+    def decide(self, outcome: Outcome, delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
         """For the runtime: turn an outcome into a plan for this source, without I/O or side effects.
 
         Args:

@@ -54,9 +54,9 @@ from settlement.attempts import RETRY_HEADER, copied_headers
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination, OutgoingMessage, publishable
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter, as_optional_seconds
+from settlement.outcomes import Ack, DeadLetter, Drop, Outcome, Retry, RetryAfter, as_optional_seconds
 from settlement.plans import CapReached, DelayIgnored, Notice, Plan, Publish, Step, Unsayable, Wait, dead_letter_notice
-from settlement.policy import Ending, Policy, RetryDecision, is_uncounted
+from settlement.policy import Policy, RetryDecision, is_uncounted
 
 
 @attrs.frozen
@@ -180,7 +180,7 @@ _REFUSED_DROP: Plan[SettlementAction] = Plan(FinalStatus.REFUSED, None, notice=U
 _REFUSED_RETRY: Plan[SettlementAction] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Retry"))
 
 
-def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
+def decide(outcome: Outcome, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
     """Turn an outcome into a plan, without I/O or side effects.
 
     Raises:
@@ -295,7 +295,7 @@ def _delayed_retry(
             return _publish_then_accept(FinalStatus.DELAYED, Publish(copy(delay), queue))
 
 
-def _at_most_once(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
+def _at_most_once(outcome: Outcome, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
     match outcome:
         case Ack():
             return _REFUSED_ACK

@@ -25,9 +25,9 @@ from settlement.delays import Copies, Native
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.failures import FailureRecord
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter, as_seconds
+from settlement.outcomes import Ack, DeadLetter, Drop, Outcome, Retry, RetryAfter, as_seconds
 from settlement.plans import CapReached, Plan, Publish, Wait, dead_letter_notice
-from settlement.policy import Ending, Policy, RetryDecision, is_uncounted
+from settlement.policy import Policy, RetryDecision, is_uncounted
 
 __all__ = ["Accept", "Delays", "Facts", "PutBack", "Reject", "SettlementAction", "decide"]
 
@@ -91,7 +91,7 @@ _DROP: Plan[SettlementAction] = Plan(FinalStatus.DROPPED, Reject())
 _RETRY: Plan[SettlementAction] = Plan(FinalStatus.RETRIED, PutBack())
 
 
-def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
+def decide(outcome: Outcome, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
     """Turn an outcome into a plan, without I/O or side effects.
 
     Args:

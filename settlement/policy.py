@@ -35,9 +35,6 @@ class FailFast:
     """
 
 
-Ending: TypeAlias = Ack | Retry | RetryAfter | Drop | DeadLetter
-"""An outcome, which a transport's `decide` function turns into a plan."""
-
 Answer: TypeAlias = Ack | Retry | RetryAfter | Drop | DeadLetter | FailFast
 """A failure action, which is an outcome or `FailFast`."""
 

@@ -26,9 +26,9 @@ import attrs
 
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, DeadLetter, Drop, Duration, Retry, RetryAfter, seconds
+from settlement.outcomes import Ack, DeadLetter, Drop, Duration, Outcome, Retry, RetryAfter, seconds
 from settlement.plans import CapReached, DelayBeyondLease, Outlived, Plan, Publish, Wait, counted_anyway
-from settlement.policy import Ending, Policy
+from settlement.policy import Policy
 
 CAP_RANGE = range(5, 101)
 """The values of `max_attempts` that a Pub/Sub dead-letter policy accepts, 5 to 100."""
@@ -118,7 +118,7 @@ _DROP_AT_CAP: Plan[SettlementAction] = Plan(FinalStatus.DROPPED, Nack())
 _RETRY: Plan[SettlementAction] = Plan(FinalStatus.RETRIED, Nack())
 
 
-def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
+def decide(outcome: Outcome, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
     """Turn an outcome into a plan, without I/O or side effects. The policy must have passed `check`.
 
     Raises:

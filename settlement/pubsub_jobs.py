@@ -40,9 +40,9 @@ from settlement.backoff import Backoff
 from settlement.delivery import Delivery, Destination, OutgoingMessage
 from settlement.due_times import DUE_HEADER, LONGEST_DELAY, encode_due
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, DeadLetter, Drop, RetryAfter
+from settlement.outcomes import Ack, DeadLetter, Drop, Outcome, RetryAfter
 from settlement.plans import CapReached, DelayIgnored, Plan, Publish, Step, Wait
-from settlement.policy import Ending, Policy, RetryDecision
+from settlement.policy import Policy, RetryDecision
 from settlement.pubsub import CAP_RANGE, Acknowledge, Facts, Nack
 
 LONGEST_KEEP: Final = 60.0
@@ -143,7 +143,7 @@ def waiting_copy(delivery: Delivery[Any], attempt: int, due: float) -> OutgoingM
 
 
 def decide(
-    outcome: Ending,
+    outcome: Outcome,
     delivery: Delivery[Any],
     facts: Facts,
     policy: Policy,

@@ -34,6 +34,7 @@ from settlement.outcomes import (
     DeadLetter,
     Drop,
     Duration,
+    Outcome,
     Retry,
     RetryAfter,
     as_optional_seconds,
@@ -41,7 +42,7 @@ from settlement.outcomes import (
     seconds,
 )
 from settlement.plans import CapReached, DelayIgnored, Plan, Publish, counted_anyway
-from settlement.policy import Ending, Policy, RetryDecision, is_uncounted
+from settlement.policy import Policy, RetryDecision, is_uncounted
 
 ID_HEADER = "x-id-change"
 """Holds both ids of a row that was given a new one in a dead-letter table, as `old -> new`."""
@@ -359,7 +360,7 @@ _RETRY: Plan[SettlementAction] = Plan(FinalStatus.RETRIED, PutBack(count=False))
 _RETRY_COUNTED: Plan[SettlementAction] = Plan(FinalStatus.RETRIED, PutBack(count=True))
 
 
-def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
+def decide(outcome: Outcome, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
     """Turn an outcome into a plan, without I/O or side effects. The policy must have passed `check`.
 
     Raises:
@@ -370,7 +371,7 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
 
 
 def _with_custom_statement(
-    plan: Plan[SettlementAction], outcome: Ending, facts: Facts, policy: Policy
+    plan: Plan[SettlementAction], outcome: Outcome, facts: Facts, policy: Policy
 ) -> Plan[SettlementAction]:
     """Replace the plan's settlement action with the custom statement for its event, if there is one."""
     delay = None

@@ -27,7 +27,7 @@ from links.testing.conformance.runner import CheckContext, Recorder
 from settlement import Copies, DeadLetter, Delivery, Drop, Native, OutgoingMessage, Plan, Policy
 from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject, SettlementAction
-from settlement.policy import Ending
+from settlement.outcomes import Outcome
 from tests.support.conformance import NETWORK_RULES, conforms
 from tests.support.memory_outages import Route
 
@@ -509,18 +509,18 @@ class HidesMalformed(Faulty):
 class DeletesDeadLetters(MemoryQueue):
     """Reports a dead letter that it never publishes."""
 
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
+    def decide(self, outcome: Outcome, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
         plan = super().decide(outcome, delivery, policy)
         return attrs.evolve(plan, before=(), instead=None) if isinstance(outcome, DeadLetter) else plan
 
 
 class DropsDeadLetters(MemoryQueue):
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
+    def decide(self, outcome: Outcome, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
         return super().decide(Drop() if isinstance(outcome, DeadLetter) else outcome, delivery, policy)
 
 
 class RemovesBeforePublishing(MemoryQueue):
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
+    def decide(self, outcome: Outcome, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
         plan = super().decide(outcome, delivery, policy)
         return attrs.evolve(plan, before=(), after=plan.before, instead=None)
 
@@ -528,7 +528,7 @@ class RemovesBeforePublishing(MemoryQueue):
 class RemovesInstead(MemoryQueue):
     """Removes the original if a drain ends before its dead letter is confirmed."""
 
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
+    def decide(self, outcome: Outcome, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
         plan = super().decide(outcome, delivery, policy)
         return attrs.evolve(plan, instead=plan.verb) if plan.before else plan
 

@@ -82,3 +82,28 @@ async def test_a_call_that_hangs_ends_at_its_limit_or_leaves_the_message_for_ano
 def test_an_unsuitable_function_is_refused(function):
     with pytest.raises(TypeError, match=r"async function of \(delivery, cause\)"):
         Subscription(MemoryBroker().queue("jobs"), decide, on_dead_letter=function)
+
+
+async def test_an_error_during_its_cancellation_does_not_stop_the_runtime(autojump_clock, caplog):
+    broker = MemoryBroker()
+    broker.fill("q", [b"gives up"])
+    called = trio.Event()
+
+    async def keep_connection():
+        try:
+            await trio.sleep_forever()
+        finally:
+            raise OSError("the pager did not close")
+
+    async def announce(delivery, cause):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_connection)
+            called.set()
+            await trio.sleep_forever()
+
+    subscription = Subscription(broker.queue("q"), decide, decode=bytes.decode, policy=POLICY, on_dead_letter=announce)
+    async with open_runtime(subscription, grace=1) as runtime:
+        await called.wait()
+
+    assert runtime.ledger("q").unsettled == 1
+    assert "the pager did not close" in caplog.text

@@ -12,7 +12,7 @@ A delivery passes through these modules, in this order. Begin with `worker`, whi
 
 1. `intake` receives it, and puts it in the `backlog`.
 2. A `worker` takes it from there, and `decoding` turns its body into a message.
-3. `caller` calls the handler.
+3. `caller` calls the handler, and `results` checks what it has returned.
 4. `outcomes` turns the call's ending into a plan, and `failures` reports any error that has led to it.
 5. `router` passes the plan on.
 6. `pre_settlement` has the delay timer or the dead-letter publisher do what must come first, if anything.

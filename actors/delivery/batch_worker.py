@@ -16,15 +16,14 @@ from weakref import WeakSet
 import trio
 
 from actors.delivery.backlog import Backlog
-from actors.delivery.endings import Decision, HandlerError, NotCommitted, Results, Undecodable
+from actors.delivery.endings import Decision, Ending, HandlerError, NotCommitted, Results, Undecodable
 from actors.delivery.worker import Worker
 from actors.delivery.worker_context import WorkerContext
 from actors.reporting.calls import describe
-from actors.subscription import OfJob
 from links.abc import Received, Settlement, log, log_fields
 from links.errors import RolledBack
 from settlement.delivery import Delivery
-from settlement.outcomes import UNDONE, Retry, is_ack, is_outcome, per_delivery
+from settlement.outcomes import UNDONE
 
 
 class BatchCollector:
@@ -111,22 +110,20 @@ class BatchWorker(Worker):
         super().__init__(context)
         self._collector = collector
         self._admission = context.services.admission
-        self._recorder = context.services.recorder
-        self._is_job = isinstance(context.services.subscription, OfJob)
         self._name = context.services.subscription.name
 
     async def run(self) -> None:
         """Handle batches until the backlog ends. Raises `HandlerFailed`, and the link's errors."""
-        self.caller.set_up_context()
-        while batch := await self._collector.next_batch():
-            if self._draining():
-                await self._release(batch)
-                continue
-            try:
-                await self._handle([received for received in batch if self._may_start(received)])
-            finally:
-                self.caller.end_call()
-            del batch  # An idle worker must not keep its last bodies in memory.
+        with self.caller.set_up():
+            while batch := await self._collector.next_batch():
+                if self._draining():
+                    await self._release(batch)
+                    continue
+                try:
+                    await self._handle([received for received in batch if self._may_start(received)])
+                finally:
+                    self.caller.end_call()
+                del batch  # An idle worker must not keep its last bodies in memory.
 
     async def _handle(self, batch: list[Received[Any]]) -> None:
         """Decode a batch, call the handler with its readable deliveries, and pass on every plan."""
@@ -154,7 +151,7 @@ class BatchWorker(Worker):
             return
 
         held = [*readable]
-        ending: object = None
+        ending: Ending = None
         with self.caller.new_scope() as scope:
             ending = await self.caller.call_handler([*readable.values()], held)
         if scope.cancelled_caught:
@@ -173,14 +170,14 @@ class BatchWorker(Worker):
             self._in_flight.spare(each for each in batch if not each.lapsed)  # The link judges those that lapsed.
         await self._release(batch)
 
-    def _decide(self, batch: list[Received[Any]], ending: object) -> Sequence[Settlement | Decision]:
+    def _decide(self, batch: list[Received[Any]], ending: Ending) -> Sequence[Settlement | Decision]:
         """Return what becomes of the deliveries of a call, apart from those that are to be handled again alone."""
         if type(ending) is HandlerError and self._splits(batch, ending):
             self._split(batch, "the handler failed", ending.error)
             return ()
-        if is_ack(ending) or type(ending) is HandlerError:
-            return self._make_plans(batch, ending)
-        decided = self._make_plans(batch, Results(self._per_delivery(ending, len(batch))))
+        decided = self._make_plans(batch, ending)
+        if type(ending) is not Results:
+            return decided
         if undone := [each.received for each in decided if _is_undone(each)]:
             self._split(undone, "another delivery of the batch was not acknowledged, so nothing was committed")
         return [each for each in decided if not _is_undone(each)]
@@ -200,31 +197,11 @@ class BatchWorker(Worker):
                 decided += self._make_plans(members, NotCommitted(verdict))
         return decided
 
-    def _make_plans(self, batch: Sequence[Received[Any]], ending: object) -> list[Settlement | Decision]:
+    def _make_plans(self, batch: Sequence[Received[Any]], ending: Ending) -> list[Settlement | Decision]:
         decided = self._outcomes.make_plans(batch, ending)
-        if not is_ack(ending):
+        if ending is not None:
             self._failures.report(decided)
         return decided
-
-    def _per_delivery(self, result: object, count: int) -> Sequence[object]:
-        """Turn a handler's result into exactly `count` results. Deliveries that it leaves out are retried."""
-        if len(results := per_delivery(result, count)) == count:
-            return results
-        if self._is_job and not all(each is None or is_outcome(each) for each in results):
-            return [result] * count  # It is the result of the whole batch's work, and not a short list of outcomes.
-        missing = max(count - len(results), 0)
-        error = TypeError(f"the handler returned {len(results)} outcome(s) for a batch of {count}")
-        self.caller.report.fail(error)
-        self._recorder.deliveries_failed(missing, error)
-        self.caller.report.handler_context().run(
-            log.error,
-            "%s: %s. Deliveries without an outcome are retried and extra outcomes are ignored; return one outcome per "
-            "delivery, or a single one for all",
-            self._name,
-            error,
-            extra=log_fields(self._name),
-        )
-        return [*results[:count], *[Retry()] * missing]
 
     def _splits(self, batch: Sequence[Received[Any]], failure: HandlerError) -> bool:
         """Return whether this failure of the handler has each delivery of the batch handled again alone."""

@@ -24,9 +24,10 @@ from actors.calling.event_loops import NeverBegan, name_remedy
 from actors.calling.raised import RAISED, Raised
 from actors.calling.task_context import AFTER_CALL, TaskContext
 from actors.calling.threads import THREAD_CALLS, UNINTERRUPTIBLE, HandlerThreads, ThreadCalls
-from actors.delivery.endings import HandlerError
+from actors.delivery.endings import Ending, HandlerError
 from actors.delivery.in_flight import InFlight
 from actors.delivery.lease_keeper import margin
+from actors.delivery.results import results_of
 from actors.errors import HandlerFailed
 from actors.reporting.calls import CALL_REPORT, CallReport, describe, fields_of, keep_context
 from actors.reporting.json_log import named_in_log
@@ -38,13 +39,13 @@ from links.abc import Received, log
 from links.base.cleanup import CleanupLimit
 from settlement.circuit import Charge
 from settlement.groups import raise_bare
-from settlement.outcomes import SKIPPED, is_ack, per_delivery
+from settlement.outcomes import SKIPPED, Ack, is_ack, per_delivery
 
 Handler: TypeAlias = Callable[[Any], Awaitable[object]]
 
 
 class Caller:
-    """The handler calls of one worker. While one runs, this is the holder of its deliveries in `InFlight`.
+    """The handler calls of one worker. `InFlight` has this as the holder of the deliveries that the worker has started.
 
     Attributes:
         deliveries: The deliveries on whose behalf the current cancel scope can be cancelled.
@@ -55,7 +56,9 @@ class Caller:
     """
 
     _context: TaskContext
-    """The context variables with which each call starts. Set by `set_up_context`."""
+    """The context variables with which each call starts. Set by `set_up`."""
+    _handler: Handler
+    """The handler inside its layers. It exists only during `set_up`."""
 
     def __init__(
         self,
@@ -74,7 +77,10 @@ class Caller:
         self.report = CallReport(recorder, self)
         self.thread_calls = ThreadCalls(threads)
         self._subscription = subscription
+        self._recorder = recorder
         self._drain = drain
+        self._admission = admission
+        self._breaker = breaker
         self._in_flight = in_flight
         self._now = in_flight.capacity.now
         self._scope = trio.CancelScope()
@@ -88,15 +94,6 @@ class Caller:
         self._other_threads: list[None] = []
         self._raised = Raised()
 
-        handler = _with_time_limit(named_in_log(subscription.name, subscription.handler), subscription)
-        handler = when_set_has_ended(handler, subscription.source, recorder)
-        # The check of a set waits for the server. The breaker must know of the call by then, or it would admit another.
-        if breaker is not None:
-            handler = self._with_breaker(handler, breaker)
-        if admission.shares:
-            handler = self._with_slots(handler, admission)
-        self._handler = handler
-
     @property
     def in_thread(self) -> bool:
         """Whether the handler is running in a thread, which cancellation cannot interrupt."""
@@ -109,8 +106,9 @@ class Caller:
 
     # --- calling, in the worker's own task
 
-    def set_up_context(self) -> None:
-        """Fix the context variables with which each call starts."""
+    @contextmanager
+    def set_up(self) -> Generator[None]:
+        """Allow calls during a block, and fix the context variables with which each of them starts."""
         if isinstance(self._subscription, OfJob):
             THREAD_CALLS.set(self.thread_calls)
         self._cleanup.apply()
@@ -118,14 +116,19 @@ class Caller:
         UNINTERRUPTIBLE.set(self._other_threads)
         RAISED.set(self._raised)
         self._context = TaskContext(CALL_REPORT, THREAD_CALLS, UNINTERRUPTIBLE, RAISED)
+        self._handler = self._in_layers()
+        try:
+            yield
+        finally:
+            del self._handler  # The layers refer to this object, and the cycle would keep an ended session in memory.
 
     def new_scope(self) -> trio.CancelScope:
         """Return the cancel scope for the next calls. It is cancelled only during one of them."""
         self._scope = trio.CancelScope()
         return self._scope
 
-    async def call_handler(self, argument: object, batch: Sequence[Received[Any]]) -> object:
-        """Call the handler inside the scope from `new_scope`, and return its result or a `HandlerError`.
+    async def call_handler(self, argument: object, batch: Sequence[Received[Any]]) -> Ending:
+        """Call the handler inside the scope from `new_scope`, and return how the call has ended.
 
         Cancellation:
             An exception of the handler is only logged. `take_cancelled` then returns the deliveries.
@@ -136,9 +139,10 @@ class Caller:
         self._cleanup.seconds = math.inf
         self.since = self._now()
         self.in_handler = True
+        result = failure = None
         try:
             try:
-                ending = await self._handler(argument)
+                result = await self._handler(argument)
             finally:
                 self.in_handler = False
                 if self._context.changed():
@@ -146,18 +150,22 @@ class Caller:
         except Exception as error:  # noqa: BLE001 -- the policy handles any exception
             self._raised.append(error)
             name_remedy(error)
-            ending = HandlerError(error, self._charges)
+            failure = HandlerError(error, self._charges)
         except BaseExceptionGroup as group:
             self._raise_rest(group)
 
         try:
             await trio.lowlevel.checkpoint_if_cancelled()  # in case the handler swallowed `Cancelled`
         except trio.Cancelled:
-            if type(ending) is HandlerError:
-                self._log_error_after_cancellation(ending.error)
+            if failure is not None:
+                self._log_error_after_cancellation(failure.error)
             raise
         self.deliveries = self._members = ()
-        return ending
+        if failure is not None:
+            return failure
+        if result is None or (type(result) is Ack and result is not SKIPPED):
+            return None
+        return results_of(result, len(batch), self._subscription, self._recorder)
 
     def take_cancelled(self) -> Sequence[Received[Any]]:
         """Return the deliveries of the call that was cancelled, and stop holding them."""
@@ -176,20 +184,21 @@ class Caller:
             self._raised.free_variables()
 
     @contextmanager
-    def working_on(self, received: Received[Any]) -> Generator[trio.CancelScope]:
-        """Run a block after a handler call, and cancel it if the delivery is lost or the grace period ends."""
-        outer = self._scope
+    def working_on(self, received: Received[Any], scope: trio.CancelScope) -> Generator[None]:
+        """Run a block after a handler call in `scope`, and cancel that if the delivery is lost or the grace ends."""
+        # The outcome of a thread that has outlasted the grace period is carried out within the close timeout.
+        if self._drain.grace_over.is_set() and not self.thread_calls.asked_to_stop:
+            scope.cancel()
+        scope_of_calls = self._scope
+        self._scope = scope
         self.deliveries = (received,)
         self._cleanup.seconds = math.inf
         try:
-            with self.new_scope() as scope:
-                # The outcome of a thread that has outlasted the grace period is carried out within the close timeout.
-                if self._drain.grace_over.is_set() and not self.thread_calls.asked_to_stop:
-                    scope.cancel()
-                yield scope
+            with scope:
+                yield
         finally:
             self.deliveries = ()
-            self._scope = outer
+            self._scope = scope_of_calls
 
     async def call_hook(self, function: Callable[[], Awaitable[object]]) -> None:
         """Call another of the application's functions, and clean up after it as after a handler."""
@@ -241,6 +250,17 @@ class Caller:
         )
 
     # --- the layers around the handler
+
+    def _in_layers(self) -> Handler:
+        subscription = self._subscription
+        handler = _with_time_limit(named_in_log(subscription.name, subscription.handler), subscription)
+        handler = when_set_has_ended(handler, subscription.source, self._recorder)
+        # The check of a set waits for the server. The breaker must know of the call by then, or it would admit another.
+        if self._breaker is not None:
+            handler = self._with_breaker(handler, self._breaker)
+        if self._admission.shares:
+            handler = self._with_slots(handler, self._admission)
+        return handler
 
     def _with_slots(self, handler: Handler, admission: Admission) -> Handler:
         """Make each call occupy a slot of the job's limits. A call in a thread is waited for, even if cancelled."""

@@ -1,14 +1,14 @@
 """The ways in which the work on a delivery can end, and the decision that follows.
 
-An *ending* is whatever the handler has returned, or one of the first four classes here. `actors.delivery.outcomes`
-turns it into a `Settlement` if its plan only has to be sent, and into a `Decision` otherwise.
+`actors.delivery.outcomes` turns an `Ending` into a `Settlement` if its plan only has to be sent, and into a `Decision`
+otherwise.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
-from typing import Any
+from typing import Any, TypeAlias
 
 import attrs
 
@@ -17,6 +17,7 @@ from links.errors import RolledBack, Unavailable
 from settlement.circuit import Charge
 from settlement.failures import FailureRecord
 from settlement.groups import leaves
+from settlement.outcomes import Outcome
 from settlement.plans import Plan
 from settlement.policy import Answer
 
@@ -65,13 +66,17 @@ class NotCommitted:
 
 @attrs.frozen(eq=False)
 class Results:
-    """A batch handler has returned a result for each delivery.
+    """The handler has returned something other than a plain ack.
 
     Attributes:
-        each: The results, in the order of the deliveries.
+        each: For each delivery in order, its outcome, or the error for a result that is not an outcome.
     """
 
-    each: Sequence[object]
+    each: Sequence[Outcome | TypeError]
+
+
+Ending: TypeAlias = Undecodable | HandlerError | NotCommitted | Results | None
+"""How the work on the deliveries of a call has ended. None means that the handler has acknowledged them all."""
 
 
 class Stage(Enum):

@@ -11,12 +11,12 @@ Nothing here waits, logs or counts. An option that changes outcomes belongs here
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextvars import copy_context
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from actors.delivery.endings import Decision, HandlerError, NotCommitted, Results, Stage, Undecodable
+from actors.delivery.endings import Decision, Ending, HandlerError, NotCommitted, Results, Stage, Undecodable
 from actors.errors import HandlerCrashed
 from actors.reporting.process import this_process
 from actors.subscription import AnySubscription, OfJob
@@ -30,14 +30,13 @@ from settlement.outcomes import (
     WAITED,
     Ack,
     DeadLetter,
+    Outcome,
     Retry,
     RetryAfter,
-    is_outcome,
     is_postponement,
-    no_outcome,
 )
 from settlement.plans import Plan, counted_anyway
-from settlement.policy import DEFAULT_FAIL_FAST, Answer, Ending, FailFast
+from settlement.policy import DEFAULT_FAIL_FAST, Answer, FailFast
 
 _ACK: Final = Ack()
 _RETRYING: Final = (FinalStatus.RETRIED, FinalStatus.DELAYED)
@@ -52,67 +51,54 @@ class Outcomes:
         self._policy = subscription.policy
         self._records_retries = isinstance(subscription, OfJob) and self._policy.record_failure
 
-    def make_plans(self, batch: Sequence[Received[Any]], ending: object) -> list[Settlement | Decision]:
-        """Return what becomes of each delivery of a call, in their order.
-
-        Args:
-            batch: The deliveries of the call.
-            ending: The handler's result, or one of the endings in `actors.delivery.endings`.
-        """
-        if ending is None or (type(ending) is Ack and ending is not SKIPPED):
+    def make_plans(self, batch: Sequence[Received[Any]], ending: Ending) -> list[Settlement | Decision]:
+        """Return what becomes of each delivery of a call, in their order. The list ends early at a `FailFast`."""
+        decided: list[Settlement | Decision] = []
+        if ending is None:
             # Nearly every call ends so, and neither step has anything to add to an ack.
-            decided: list[Settlement | Decision] = []
             for received in batch:
                 plan = self._plan(_ACK, received.delivery)
                 decided.append(Settlement(received, plan) if plan.plain else Decision(received, _ACK, plan=plan))
             return decided
-        decisions = self._choose(batch, ending)
-        return [self._with_plan(decision) for decision in decisions]
+
+        for decision in self._choose(batch, ending):
+            decided.append(self._with_plan(decision))
+            if isinstance(decision.outcome, FailFast):
+                break  # The runtime stops, so the policy is not asked about the rest.
+        return decided
 
     # --- choosing the outcome
 
-    def _choose(self, batch: Sequence[Received[Any]], ending: object) -> list[Decision]:
+    def _choose(
+        self, batch: Sequence[Received[Any]], ending: Undecodable | HandlerError | NotCommitted | Results
+    ) -> Iterable[Decision]:
         policy = self._policy
-        if type(ending) is Undecodable:
-            if type(ending.error) is HandlerCrashed:
-                return [Decision(received, DeadLetter(), ending.error) for received in batch]
-            return [self._ask(policy.undecodable, received, ending.error, Stage.DECODING) for received in batch]
+        match ending:
+            case Results(results):
+                return (self._of_result(received, result) for received, result in zip(batch, results, strict=True))
+            case Undecodable(error) if type(error) is HandlerCrashed:
+                return (Decision(received, DeadLetter(), error) for received in batch)
+            case Undecodable(error):
+                return (self._ask(policy.undecodable, received, error, Stage.DECODING) for received in batch)
+            case HandlerError(error) if ending.missing_connections:
+                return _postponed(batch, WAITED.delay, error)
+            case HandlerError(error, charges):
+                asked = (self._ask(policy.failed, received, error) for received in batch)
+                return (self._after_breaker(decision, charges.get(decision.received)) for decision in asked)
+            case NotCommitted(verdict):
+                if (failure := verdict.failure) is None:
+                    return _postponed(batch, verdict.delay, verdict)
+                return (self._ask(policy.failed, received, failure, Stage.COMMITTING) for received in batch)
 
-        if type(ending) is HandlerError:
-            if ending.missing_connections:
-                return _postponed(batch, WAITED.delay, ending.error)
-            return [
-                self._after_breaker(self._ask(policy.failed, received, ending.error), ending.charges.get(received))
-                for received in batch
-            ]
-
-        if type(ending) is NotCommitted:
-            verdict = ending.verdict
-            if verdict.failure is None:
-                return _postponed(batch, verdict.delay, verdict)
-            return [self._ask(policy.failed, received, verdict.failure, Stage.COMMITTING) for received in batch]
-
-        return self._of_results(batch, ending.each if type(ending) is Results else [ending] * len(batch))
-
-    def _of_results(self, batch: Sequence[Received[Any]], results: Sequence[object]) -> list[Decision]:
-        """Take the outcomes that the handler has returned, and replace those that are invalid."""
-        name = self._subscription.name
-        policy = self._policy
-        invalid: TypeError | None = None  # The first invalid result stands for all, so that a batch is logged once.
-        decisions: list[Decision] = []
-        for received, result in zip(batch, results, strict=True):
-            if result is None:
-                decision = Decision(received, _ACK)
-            elif not is_outcome(result):
-                invalid = invalid or no_outcome(result, name)
-                decision = self._ask(self._after_invalid_result, received, invalid)
-            elif type(result) is DeadLetter and policy.dead_letter is None:
-                error = TypeError(f"{name}: the handler returned {result}, which requires Policy(dead_letter=...)")
-                decision = self._ask(policy.failed, received, error)
-            else:
-                decision = Decision(received, result, postponed=is_postponement(result))
-            decisions.append(decision)
-        return decisions
+    def _of_result(self, received: Received[Any], result: Outcome | TypeError) -> Decision:
+        """Take the outcome that the handler has returned, or replace it if it is invalid."""
+        if isinstance(result, TypeError):
+            return self._ask(self._after_invalid_result, received, result)
+        if type(result) is DeadLetter and self._policy.dead_letter is None:
+            name = self._subscription.name
+            error = TypeError(f"{name}: the handler returned {result}, which requires Policy(dead_letter=...)")
+            return self._ask(self._policy.failed, received, error)
+        return Decision(received, result, postponed=is_postponement(result))
 
     def _after_invalid_result(self, delivery: Delivery[Any], error: Exception) -> Answer:
         if isinstance(self._subscription, OfJob) and self._policy.dead_letter is not None:
@@ -150,7 +136,7 @@ class Outcomes:
 
     # --- making the plan
 
-    def _plan(self, outcome: Ending, delivery: Delivery[Any]) -> Plan[Any]:
+    def _plan(self, outcome: Outcome, delivery: Delivery[Any]) -> Plan[Any]:
         """Return the transport's plan for an outcome. This must have no effect, because the plan may be discarded."""
         return self._source.decide(outcome, delivery, self._policy)
 

@@ -59,7 +59,7 @@ class Router:
         """Pass on the plans of one call, and wait until the worker may make the next.
 
         It waits for a settlement that commits the handler's writes. At concurrency 1, it waits until each delivery is
-        settled or held, to preserve their order.
+        settled or held, to preserve their order. `Failures.report` must have seen the plans, and raises for `FailFast`.
 
         Cancellation:
             Deliveries whose settlement was not sent stay unsettled.
@@ -144,14 +144,15 @@ class Router:
             return True
 
         self._pre_settlement.defer(received)
-        with self._caller.working_on(received) as scope:
-            try:
-                with trio.move_on_after(_ON_DEAD_LETTER_LIMIT) as limit:
-                    await self._caller.call_hook(partial(function, delivery, decision.record))
-                if limit.cancelled_caught:
-                    raise trio.TooSlowError(f"it was cancelled after {_ON_DEAD_LETTER_LIMIT:g} s")
-            except Exception as error:  # noqa: BLE001 -- its errors stop nothing
-                self._log_failed_hook(received, error)
+        scope = trio.CancelScope()
+        # An error can come in a group with `Cancelled`, and is an `Exception` only once the scope has caught that.
+        try:
+            with self._caller.working_on(received, scope), trio.move_on_after(_ON_DEAD_LETTER_LIMIT) as limit:
+                await self._caller.call_hook(partial(function, delivery, decision.record))
+            if limit.cancelled_caught:
+                raise trio.TooSlowError(f"it was cancelled after {_ON_DEAD_LETTER_LIMIT:g} s")
+        except Exception as error:  # noqa: BLE001 -- its errors stop nothing
+            self._log_failed_hook(received, error)
         await self._caller.restore_context()
         if scope.cancel_called:
             await self.end_cancelled(received)
@@ -172,7 +173,8 @@ class Router:
     async def _reserve(self, received: Received[Any], take: Callable[[Received[Any]], Awaitable[None]]) -> bool:
         """Wait for capacity. Abandon the delivery and return False if it is revoked or the grace period ends."""
         self._submit()  # The collected settlements go first, because they may occupy the room that this one needs.
-        with self._caller.working_on(received) as scope:
+        scope = trio.CancelScope()
+        with self._caller.working_on(received, scope):
             await take(received)
         if scope.cancelled_caught:
             self._in_flight.abandon(received)

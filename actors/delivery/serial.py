@@ -13,6 +13,7 @@ from contextvars import copy_context
 from types import CoroutineType
 from typing import Any, cast
 
+from actors.calling.event_loops import name_remedy
 from actors.delivery.decoding import Decoder
 from links.abc import Received
 from settlement.delivery import Delivery
@@ -72,6 +73,7 @@ class SerialKeys:
             key: object = copy_context().run(self._serial_by, delivery)
             hash(key)
         except Exception as error:  # noqa: BLE001 -- the policy handles any exception
+            name_remedy(error)
             error.add_note("This happened while getting the key that serial_by returns, which must be hashable.")
             self._decoded[received] = error
             return None

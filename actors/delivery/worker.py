@@ -81,15 +81,18 @@ class SingleWorker(Worker):
 
     async def run(self) -> None:
         """Handle deliveries until the backlog ends. Raises `HandlerFailed`, and the link's errors."""
-        self.caller.set_up_context()
-        while True:
-            try:
-                with self.caller.new_scope():
-                    await self._handle_backlog()
-                    return
-                await self._router.end_cancelled(*self.caller.take_cancelled())
-            finally:
-                self.caller.end_call()
+        with self.caller.set_up():
+            while True:
+                try:
+                    with self.caller.new_scope():
+                        await self._handle_backlog()
+                        return
+                    # The scope was cancelled, on behalf of the delivery that was in the handler.
+                    (received,) = self.caller.take_cancelled()
+                    await self._router.end_cancelled(received)
+                    del received
+                finally:
+                    self.caller.end_call()
 
     async def _handle_backlog(self) -> None:
         backlog = self._backlog
@@ -105,12 +108,22 @@ class SingleWorker(Worker):
         caller = self.caller
         batch = (received,)
         delivery = self._read(received)
-        ending = await caller.call_handler(delivery, batch) if isinstance(delivery, Delivery) else Undecodable(delivery)
+        if isinstance(delivery, Delivery):
+            ending = await caller.call_handler(delivery, batch)
+        else:
+            ending = Undecodable(delivery)
 
         while True:
             (decided,) = self._outcomes.make_plans(batch, ending)
             if type(decided) is Settlement and not received.commits:
-                break
+                # Most plans only have to be sent. The router would do the same, but more slowly.
+                if caller.report.context is not None:
+                    caller.end_call()
+                self._settler.submit(decided)
+                if self._awaits_settlement:
+                    await self._in_flight.capacity.unblocked(received).wait()
+                return
+
             self._failures.report([decided])
             await self._router.pass_on([decided])
             if received.rolled_back is None:
@@ -119,10 +132,3 @@ class SingleWorker(Worker):
             # The ack did not commit, so the delivery has a second ending.
             ending = NotCommitted(received.rolled_back)
             received.rolled_back = None
-
-        # Most plans only have to be sent. The router would do the same, but more slowly.
-        if caller.report.context is not None:
-            caller.end_call()
-        self._settler.submit(decided)
-        if self._awaits_settlement:
-            await self._in_flight.capacity.unblocked(received).wait()

@@ -72,9 +72,9 @@ from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Kept, Settle, Settlemen
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination, publishable
 from settlement.due_times import DUE_HEADER, LONGEST_DELAY
-from settlement.outcomes import Duration, Retry, RetryAfter, as_seconds
+from settlement.outcomes import Duration, Outcome, Retry, RetryAfter, as_seconds
 from settlement.plans import Plan, Publish, TooLong, counted_anyway
-from settlement.policy import Ending, Policy, is_uncounted, positive
+from settlement.policy import Policy, is_uncounted, positive
 
 DEFAULT_DELAYS: Final = Copies()
 """The default of a source's `delays`. It is compared by identity, because an explicit `Copies()` turns off warnings."""
@@ -231,7 +231,7 @@ class AmqpSource(Source[bytes]):
                 f"dead_letter must differ from the source {self.name!r}, or dead letters would be redelivered forever"
             )
 
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
+    def decide(self, outcome: Outcome, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
         """Turn an outcome into a plan, without I/O.
 
         The plan is the one that docs/amqp.md describes for the outcome, with these exceptions:

@@ -21,9 +21,9 @@ from settlement.delivery import Delivery
 from settlement.failures import FailureRecord
 from settlement.limits import Limit
 from settlement.memory import Delays, Facts, SettlementAction, decide, postpone, with_retry_cause
-from settlement.outcomes import Duration, seconds
+from settlement.outcomes import Duration, Outcome, seconds
 from settlement.plans import Plan
-from settlement.policy import Ending, Policy, positive
+from settlement.policy import Policy, positive
 
 
 class MemoryQueue(Source[bytes]):
@@ -95,7 +95,7 @@ class MemoryQueue(Source[bytes]):
                 "remove dead_letter"
             )
 
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
+    def decide(self, outcome: Outcome, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
         """Return the plan that `settlement.memory.decide` makes with this queue's settings."""
         return decide(outcome, delivery, self._facts, policy)
 

@@ -33,9 +33,9 @@ from links.pubsub.consuming.reader import Reader
 from settlement.attempts import RETRY_HEADER
 from settlement.delivery import Delivery
 from settlement.groups import alone, raise_bare
-from settlement.outcomes import Duration, seconds
+from settlement.outcomes import Duration, Outcome, seconds
 from settlement.plans import Plan
-from settlement.policy import Ending, Policy, positive
+from settlement.policy import Policy, positive
 from settlement.prefetch import MAX_PREFETCH
 from settlement.pubsub import Facts, SettlementAction, check, decide
 
@@ -164,7 +164,7 @@ class PubSubSource(Source[bytes]):
             return None
         return DeadLetterPolicy(policy.max_attempts, resource_name("topic", policy.dead_letter, self._broker.project))
 
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
+    def decide(self, outcome: Outcome, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
         """Turn an outcome into a settlement plan, using the subscription's last known retry limit.
 
         Args:

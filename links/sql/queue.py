@@ -55,9 +55,9 @@ from settlement import sql
 from settlement.delivery import Delivery
 from settlement.failures import FailureRecord
 from settlement.limits import Limit
-from settlement.outcomes import Ack, Duration, as_seconds
+from settlement.outcomes import Ack, Duration, Outcome, as_seconds
 from settlement.plans import Plan, Publish, Step
-from settlement.policy import Ending, Policy, positive
+from settlement.policy import Policy, positive
 
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -241,7 +241,7 @@ class SqlQueue(Source[R]):
                 "processed one row at a time; use several groups to process rows concurrently"
             )
 
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[sql.SettlementAction]:
+    def decide(self, outcome: Outcome, delivery: Delivery[Any], policy: Policy) -> Plan[sql.SettlementAction]:
         """Translate an outcome into a settlement plan for this queue. Does no I/O.
 
         Args:

@@ -24,7 +24,6 @@ from links.memory import MemoryBroker
 from settlement import Ack, Delivery, Outcome, OutgoingMessage, Plan, Policy, Publish, Retry, RetryAfter, Wait
 from settlement.ledger import FinalStatus, Ledger
 from settlement.plans import Unsayable
-from settlement.policy import Ending
 
 __all__ = [
     "HANGS",
@@ -89,7 +88,7 @@ def acked(runtime: Runtime, name: str = "q") -> int:
     return runtime.ledger(name).acked
 
 
-def rejected(outcome: Ending, delivery: Delivery[Any], _: Policy) -> Plan[str]:
+def rejected(outcome: Outcome, delivery: Delivery[Any], _: Policy) -> Plan[str]:
     """Plan as AMQP does by default: `RetryAfter` rejects the original and publishes a copy after the delay."""
     match outcome:
         case RetryAfter(delay):
@@ -106,7 +105,7 @@ def rejected(outcome: Ending, delivery: Delivery[Any], _: Policy) -> Plan[str]:
             return Plan(FinalStatus.DROPPED, "reject")
 
 
-def settled_on_arrival(outcome: Ending, delivery: Delivery[Any], _: Policy) -> Plan[str]:
+def settled_on_arrival(outcome: Outcome, delivery: Delivery[Any], _: Policy) -> Plan[str]:
     """Plan for an at-most-once source."""
     match outcome:
         case RetryAfter(delay):
@@ -168,7 +167,7 @@ class ScriptedQueue(Source[bytes]):
         messages: Iterable[bytes] = (),
         *,
         name: str = "q",
-        planner: Callable[[Ending, Delivery[Any], Policy], Plan[Any]] | None = None,
+        planner: Callable[[Outcome, Delivery[Any], Policy], Plan[Any]] | None = None,
         at_most_once: bool = False,
         lease: float | None = None,
         settles: SettlementMode = SettlementMode.TOGETHER,
@@ -203,7 +202,7 @@ class ScriptedQueue(Source[bytes]):
     def limit(self, concurrency: int, size: int = 1) -> int:
         return self._limit
 
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
+    def decide(self, outcome: Outcome, delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
         return self.planner(outcome, delivery, policy)
 
     @asynccontextmanager

@@ -19,11 +19,10 @@ from links.errors import PublishNotAccepted
 from links.memory import MemoryBroker
 from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, OutgoingMessage, Plan, Policy, Publish, Retry
 from settlement.ledger import FinalStatus
-from settlement.policy import Ending
 from tests.actors.doubles import Clock, ScriptedBroker, ScriptedQueue, answers, bodies, ledger_counts, numbered
 
 
-def dead_lettered(_: Ending, delivery: Delivery[Any], __: Policy) -> Plan[str]:
+def dead_lettered(_: Outcome, delivery: Delivery[Any], __: Policy) -> Plan[str]:
     step = Publish(OutgoingMessage.of(delivery), "dead")
     return Plan(FinalStatus.DEAD_LETTERED, "accept", before=(step,), instead="modify")
 

@@ -15,9 +15,9 @@ from settlement.amqp import AT_MOST_ONCE, LONGEST, Accepted, Facts, Modified, Re
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter
+from settlement.outcomes import Ack, DeadLetter, Drop, Outcome, Retry, RetryAfter
 from settlement.plans import CapReached, DelayIgnored, NoRetryLimit, Notice, Plan, Publish, Unsayable, Wait
-from settlement.policy import Ending, Policy
+from settlement.policy import Policy
 
 HEADER = "x-ruststream-retry-count"
 
@@ -85,7 +85,7 @@ def to_dead(of: Delivery[bytes]) -> Publish:
 
 class Row(NamedTuple):
     name: str
-    outcome: Ending
+    outcome: Outcome
     delivery: Delivery[bytes]
     facts: Facts
     policy: Policy
@@ -499,7 +499,7 @@ def test_modified_has_no_delay_annotation_by_default() -> None:
         (Retry(), PRESETTLED, BOTH),
     ],
 )
-def test_simple_outcomes_reuse_a_constant_plan(outcome: Ending, facts: Facts, policy: Policy) -> None:
+def test_simple_outcomes_reuse_a_constant_plan(outcome: Outcome, facts: Facts, policy: Policy) -> None:
     assert decide(outcome, COUNTED, facts, policy) is decide(outcome, COUNTED, facts, policy)
 
 

@@ -21,9 +21,9 @@ from settlement import amqp, memory, pubsub, sql
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, OutgoingMessage, name_of
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter
+from settlement.outcomes import Ack, DeadLetter, Drop, Outcome, Retry, RetryAfter
 from settlement.plans import CapReached, Plan, Publish, Wait
-from settlement.policy import Ending, Policy
+from settlement.policy import Policy
 from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.slow
@@ -34,7 +34,7 @@ many = settings(database=None, max_examples=sized(fast=50, full=250, long=1500))
 HEADER = "x-ruststream-retry-count"
 DEAD = "dead"
 
-Decide = Callable[[Ending, Delivery[Any], Policy], Plan[Any]]
+Decide = Callable[[Outcome, Delivery[Any], Policy], Plan[Any]]
 
 
 @attrs.frozen
@@ -438,7 +438,7 @@ class Decision:
 
     transport: str
     facts: Any
-    outcome: Ending
+    outcome: Outcome
     delivery: Delivery[bytes]
     policy: Policy
     plan: Plan[Any]
@@ -509,7 +509,7 @@ def decisions(draw: st.DrawFn) -> Decision:
         id="7",
         key=draw(st.none() | st.just("customer")),
     )
-    endings: list[st.SearchStrategy[Ending]] = [st.builds(Ack), st.builds(Drop), retries]
+    endings: list[st.SearchStrategy[Outcome]] = [st.builds(Ack), st.builds(Drop), retries]
     if policy.dead_letter is not None:
         endings.append(st.builds(DeadLetter))
     outcome = draw(st.one_of(endings))

@@ -14,9 +14,9 @@ from settlement.delays import Copies, Native
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
 from settlement.memory import Accept, Facts, PutBack, Reject, SettlementAction, decide
-from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter
+from settlement.outcomes import Ack, DeadLetter, Drop, Outcome, Retry, RetryAfter
 from settlement.plans import CapReached, NoRetryLimit, Notice, Plan, Publish, Wait
-from settlement.policy import Ending, Policy
+from settlement.policy import Policy
 
 HEADER = "x-ruststream-retry-count"
 
@@ -72,7 +72,7 @@ def copied(of: Delivery[bytes], delay: float, header: bytes) -> Plan[SettlementA
 
 class Row(NamedTuple):
     name: str
-    outcome: Ending
+    outcome: Outcome
     delivery: Delivery[bytes]
     facts: Facts
     policy: Policy
@@ -144,7 +144,7 @@ def test_outcome_produces_the_expected_plan(row: Row) -> None:
 
 
 @pytest.mark.parametrize("outcome", [Ack(), Drop(), Retry()])
-def test_simple_outcomes_reuse_a_constant_plan(outcome: Ending) -> None:
+def test_simple_outcomes_reuse_a_constant_plan(outcome: Outcome) -> None:
     assert decide(outcome, FIRST, NATIVE, BOTH) is decide(outcome, BOTH_COUNTS, NATIVE, BOTH)
 
 

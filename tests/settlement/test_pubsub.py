@@ -13,9 +13,9 @@ import pytest
 
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter
+from settlement.outcomes import Ack, DeadLetter, Drop, Outcome, Retry, RetryAfter
 from settlement.plans import CapReached, DelayBeyondLease, Outlived, Plan, Publish, Wait
-from settlement.policy import Ending, Policy
+from settlement.policy import Policy
 from settlement.pubsub import Acknowledge, Facts, Nack, SettlementAction, check, decide
 
 
@@ -76,7 +76,7 @@ def dead(of: Delivery[bytes]) -> Plan[SettlementAction]:
 
 class Row(NamedTuple):
     name: str
-    outcome: Ending
+    outcome: Outcome
     delivery: Delivery[bytes]
     facts: Facts
     policy: Policy
@@ -147,7 +147,7 @@ def test_outcome_produces_the_expected_plan(row: Row) -> None:
 
 
 @pytest.mark.parametrize(("outcome", "delivery"), [(Ack(), LAST), (Drop(), FIRST), (Drop(), LAST), (Retry(), BELOW)])
-def test_simple_outcomes_reuse_a_constant_plan(outcome: Ending, delivery: Delivery[bytes]) -> None:
+def test_simple_outcomes_reuse_a_constant_plan(outcome: Outcome, delivery: Delivery[bytes]) -> None:
     assert decide(outcome, delivery, LIMITED, BOTH) is decide(outcome, delivery, LIMITED, BOTH)
 
 

@@ -13,9 +13,9 @@ import pytest
 
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter
+from settlement.outcomes import Ack, DeadLetter, Drop, Outcome, Retry, RetryAfter
 from settlement.plans import CapReached, DelayIgnored, Plan, Publish
-from settlement.policy import Ending, Policy
+from settlement.policy import Policy
 from settlement.sql import (
     EVENTS,
     AdvisoryLock,
@@ -98,7 +98,7 @@ def undelayed(count: bool) -> Plan[SettlementAction]:
 
 class Row(NamedTuple):
     name: str
-    outcome: Ending
+    outcome: Outcome
     delivery: Delivery[bytes]
     facts: Facts
     policy: Policy
@@ -274,7 +274,7 @@ def test_outcome_produces_the_expected_plan(row: Row) -> None:
 
 @pytest.mark.parametrize("facts", [ROW_LOCK, LEASE, ADVISORY, BARE_ROW_LOCK])
 @pytest.mark.parametrize("outcome", [Ack(), Drop(), Retry()])
-def test_simple_outcomes_reuse_a_constant_plan(outcome: Ending, facts: Facts) -> None:
+def test_simple_outcomes_reuse_a_constant_plan(outcome: Outcome, facts: Facts) -> None:
     assert decide(outcome, FIRST, facts, UNLIMITED) is decide(outcome, SECOND, facts, UNLIMITED)
 
 
@@ -369,7 +369,7 @@ CUSTOM = Facts(
     ],
 )
 def test_a_custom_statement_replaces_the_settlement_action(
-    outcome: Ending, delivery: Delivery[bytes], status: FinalStatus, action: SettlementAction
+    outcome: Outcome, delivery: Delivery[bytes], status: FinalStatus, action: SettlementAction
 ) -> None:
     plan = decide(outcome, delivery, CUSTOM, BOTH)
     assert (plan.line, plan.verb, plan.before) == (status, action, ())

@@ -12,8 +12,8 @@ from links.abc import Link, Lost, Received, Settlement
 from links.sql import SqlBroker, SqlQueue
 from settlement import Policy
 from settlement.ledger import FinalStatus
+from settlement.outcomes import Outcome
 from settlement.plans import Plan
-from settlement.policy import Ending
 from settlement.sql import Finish, SettlementAction
 
 
@@ -35,7 +35,7 @@ async def open_link(queue: SqlQueue[Any], policy: Policy = Policy()) -> AsyncGen
         yield link
 
 
-def order(queue: SqlQueue[Any], received: Received[Any], outcome: Ending, policy: Policy | None = None) -> Settlement:
+def order(queue: SqlQueue[Any], received: Received[Any], outcome: Outcome, policy: Policy | None = None) -> Settlement:
     """Mark the delivery as started and build the settlement for `outcome`, as the runtime does."""
     received.started = True
     return Settlement(received, queue.decide(outcome, received.delivery, policy or Policy()))

@@ -40,9 +40,9 @@ from settlement.delays import Hold, Native, Scheduled
 from settlement.delivery import Delivery
 from settlement.due_times import DUE_HEADER, LONGEST_DELAY, longest_delay
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Drop, Duration
+from settlement.outcomes import Drop, Duration, Outcome
 from settlement.plans import Plan
-from settlement.policy import Ending, Policy
+from settlement.policy import Policy
 from settlement.prefetch import MAX_BYTES
 
 _HOLD: Final = Hold(MAX_HELD)
@@ -109,7 +109,7 @@ class JobSource(AmqpSource):
             return timeout_properties(self._within, info)
         return {}
 
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
+    def decide(self, outcome: Outcome, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
         """Turn an outcome into a plan as `AmqpSource.decide` does, except that `Drop` accepts the message."""
         if type(outcome) is Drop and not self.at_most_once:
             return _DISCARD

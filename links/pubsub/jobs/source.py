@@ -32,9 +32,9 @@ from settlement.backoff import Backoff
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.due_times import DUE_HEADER, longest_delay
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, RetryAfter
+from settlement.outcomes import Ack, Outcome, RetryAfter
 from settlement.plans import Plan, Publish
-from settlement.policy import Ending, Policy
+from settlement.policy import Policy
 from settlement.pubsub_jobs import (
     LONGEST_EARLY_KEEP,
     LONGEST_KEEP,
@@ -135,7 +135,7 @@ class JobSource(PubSubSource):
 
     # --- outcomes
 
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
+    def decide(self, outcome: Outcome, delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
         """Turn an outcome into a settlement plan. With `max_attempts`, a retry is never a nack."""
         if policy.max_attempts is None:
             return super().decide(outcome, delivery, policy)

@@ -14,9 +14,8 @@ import attrs
 
 from links.errors import ConnectionBroken, LinkRefused, OperationFailed
 from links.sql.model.session import Disconnected, Failure, StatementFailed, is_transient
-from settlement.outcomes import Retry, RetryAfter
+from settlement.outcomes import Outcome, Retry, RetryAfter
 from settlement.plans import Plan, Wait
-from settlement.policy import Ending
 from settlement.sql import Facts, SettlementAction, postpone
 
 FORGIVEN: Final = 2
@@ -48,7 +47,7 @@ def held_for_a_pause() -> Plan[SettlementAction]:
     return attrs.evolve(release, before=(Wait(PAUSE),), instead=release.verb)
 
 
-def uncounted(outcome: Ending, facts: Facts, *, fifo: bool) -> Plan[SettlementAction] | None:
+def uncounted(outcome: Outcome, facts: Facts, *, fifo: bool) -> Plan[SettlementAction] | None:
     """Plan a retry that uses no attempt. Any other outcome, or a custom statement, is the application's decision."""
     if not isinstance(outcome, Retry | RetryAfter) or facts.custom.keys() & {"retry", "retry_after"}:
         return None

@@ -12,7 +12,8 @@ from actors import Subscription, open_runtime
 from links.testing.conformance.harness import RetryLimitSupport
 from links.testing.conformance.runner import CheckContext, Recorder, check
 from settlement import Ack, DeadLetter, Delivery, Drop, FinalStatus, Plan, Policy, Publish, Retry, RetryAfter
-from settlement.policy import Ending, RetryDecision
+from settlement.outcomes import Outcome
+from settlement.policy import RetryDecision
 
 
 @check("K-36")
@@ -36,7 +37,7 @@ async def no_plan_loses_a_message(context: CheckContext) -> None:
             await context.publish(broker, name, b"planned")
             await recorder.sees(b"planned")
 
-        outcomes: list[Ending] = [Ack(), Drop(), Retry(), RetryAfter(1.0)]
+        outcomes: list[Outcome] = [Ack(), Drop(), Retry(), RetryAfter(1.0)]
         if policy.dead_letter is not None:
             outcomes.append(DeadLetter())
         for outcome, attempt in product(outcomes, (1, last - 1, last)):
@@ -49,7 +50,7 @@ async def no_plan_loses_a_message(context: CheckContext) -> None:
 
 
 def _broken_laws(
-    plan: Plan[Any], outcome: Ending, delivery: Delivery[Any], policy: Policy, removal: object
+    plan: Plan[Any], outcome: Outcome, delivery: Delivery[Any], policy: Policy, removal: object
 ) -> Iterator[str]:
     """Yield a description of each requirement that a plan violates. `removal` is the settlement action of `Ack`."""
     statuses = _statuses(outcome, policy.retry_decision(delivery.attempt))
@@ -73,7 +74,7 @@ def _broken_laws(
         yield "the Publish to Policy.dead_letter in `before`"
 
 
-def _statuses(outcome: Ending, decision: RetryDecision) -> tuple[FinalStatus, ...]:
+def _statuses(outcome: Outcome, decision: RetryDecision) -> tuple[FinalStatus, ...]:
     """Return the final statuses that a plan may have for this outcome and the policy's retry decision."""
     match outcome, decision:
         case Ack(), _:

@@ -1,5 +1,6 @@
 """Batch subscriptions: sizes, waiting times, outcomes and failures."""
 
+import gc
 import logging
 from collections.abc import Sequence
 
@@ -7,10 +8,11 @@ import pytest
 import trio
 
 from actors import BatchSubscription, HandlerFailed, open_runtime
+from actors.reporting.calls import CALL_REPORT
 from links.abc import SettlementMode
 from links.memory import MemoryBroker
 from links.memory.log import Returned
-from settlement import Ack, Copies, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
+from settlement import Ack, Breaker, Copies, Delivery, Drop, FailFast, Outcome, Policy, Retry, RetryAfter
 from tests.actors.doubles import HANGS, Clock, ScriptedBroker, ScriptedQueue, bodies, ledger_counts, numbered, stored
 
 
@@ -376,3 +378,43 @@ async def test_a_batch_that_loses_one_delivery_releases_the_others_immediately(
     ]
     gone = {"unsettled": 3} if alone else {"unsettled": 2, "superseded": 1}
     assert ledger_counts(runtime.ledger("q")) == {"received": 12, "acked": 9, **gone}
+
+
+async def test_the_policy_is_not_asked_about_the_rest_of_a_batch_after_it_fails_fast(autojump_clock):
+    broker = MemoryBroker()
+    broker.fill("q", numbered(4))
+    asked = []
+
+    async def fail(batch):
+        raise Oops
+
+    def on_error(delivery, error):
+        asked.append(delivery.id)
+        return FailFast()
+
+    subscription = BatchSubscription(broker.queue("q"), fail, size=4, policy=Policy(on_error=on_error))
+    with pytest.RaisesGroup(HandlerFailed):
+        async with open_runtime(subscription):
+            await trio.sleep_forever()
+
+    assert len(asked) == 1
+
+
+async def test_a_breaker_keeps_no_ended_session_in_a_reference_cycle(autojump_clock):
+    broker = MemoryBroker()
+    broker.fill("q", numbered(4))
+    callers = []
+
+    async def handler(batch):
+        callers.append(CALL_REPORT.get().caller)  # a weak proxy
+
+    gc.disable()
+    try:
+        async with open_runtime(
+            BatchSubscription(broker.queue("q"), handler, size=4, breaker=Breaker(Oops))
+        ) as runtime:
+            await runtime.wait_for("q", acked=4)
+        with pytest.raises(ReferenceError):
+            repr(callers[0].deliveries)
+    finally:
+        gc.enable()

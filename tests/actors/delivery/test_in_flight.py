@@ -20,7 +20,7 @@ from actors.testing import make_delivery
 from links.abc import Received, Settlement
 from settlement import Delivery, Plan, Policy, Wait
 from settlement.ledger import FinalStatus
-from settlement.policy import Ending
+from settlement.outcomes import Outcome
 from tests.actors.doubles import Clock, RevokingQueue, ScriptedBroker, answers, ledger_counts, numbered
 
 
@@ -29,7 +29,7 @@ async def test_revoking_a_held_delivery_frees_capacity_for_the_next(status: Fina
     """As with `Hold(1)`, the second delivery cannot start its delay while the first is held."""
     decided: list[bytes] = []
 
-    def held(_: Ending, delivery: Delivery[Any], __: Policy) -> Plan[str]:
+    def held(_: Outcome, delivery: Delivery[Any], __: Policy) -> Plan[str]:
         decided.append(delivery.body)
         return Plan(FinalStatus.DELAYED, "modify", before=(Wait(50.0),), instead="modify")
 

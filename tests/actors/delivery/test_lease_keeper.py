@@ -13,7 +13,6 @@ from links.errors import NotApplied
 from links.memory import MemoryBroker
 from settlement import Ack, Copies, Delivery, Outcome, Plan, Policy, Retry, RetryAfter, Wait
 from settlement.ledger import FinalStatus
-from settlement.policy import Ending
 from tests.actors.doubles import (
     HANGS,
     Clock,
@@ -232,7 +231,7 @@ async def test_a_handler_that_blocks_the_loop_beyond_its_lease_still_settles(
 
 async def test_a_held_delivery_that_loses_its_lease_frees_its_slot(autojump_clock: Clock) -> None:
 
-    def held(outcome: Ending, _: Delivery[Any], __: Policy) -> Plan[str]:
+    def held(outcome: Outcome, _: Delivery[Any], __: Policy) -> Plan[str]:
         return Plan(FinalStatus.DELAYED, "put back", before=(Wait(1000.0),), instead="put back")
 
     queue = ScriptedQueue(ScriptedBroker(), numbered(2), planner=held, lease=10.0, extending=HANGS, limit=1)

@@ -12,7 +12,7 @@ from links.errors import PublishNotAccepted
 from links.memory import MemoryBroker
 from settlement import Ack, Copies, Delivery, OutgoingMessage, Plan, Policy, Publish, Retry, RetryAfter, Wait
 from settlement.ledger import FinalStatus
-from settlement.policy import Ending
+from settlement.outcomes import Outcome
 from tests.actors.doubles import (
     HANGS,
     Clock,
@@ -28,7 +28,7 @@ from tests.actors.doubles import (
 DEAD = Policy(max_attempts=1, dead_letter="dead")
 
 
-def held(outcome: Ending, delivery: Delivery[Any], _: Policy) -> Plan[str]:
+def held(outcome: Outcome, delivery: Delivery[Any], _: Policy) -> Plan[str]:
     """Plan a hold for `RetryAfter`, as `Hold` does, and a dead letter for `Retry`."""
     match outcome:
         case RetryAfter(delay):

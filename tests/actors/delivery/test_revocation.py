@@ -15,7 +15,7 @@ from links.errors import NotApplied, PublishNotAccepted
 from settlement import Ack, Delivery, Plan, Policy, Publish, RetryAfter, Wait
 from settlement.delivery import OutgoingMessage
 from settlement.ledger import Ended, FinalStatus
-from settlement.policy import Ending
+from settlement.outcomes import Outcome
 from tests.actors.doubles import (
     HANGS,
     Clock,
@@ -86,11 +86,11 @@ async def test_revoking_one_delivery_cancels_its_batch_and_releases_the_others(a
     assert queue.current_link.forgotten == [b"1"]
 
 
-def held(_: Ending, delivery: Delivery[Any], __: Policy) -> Plan[str]:
+def held(_: Outcome, delivery: Delivery[Any], __: Policy) -> Plan[str]:
     return Plan(FinalStatus.DELAYED, "modify", before=(Wait(50.0),), instead="modify")
 
 
-def dead(_: Ending, delivery: Delivery[Any], __: Policy) -> Plan[str]:
+def dead(_: Outcome, delivery: Delivery[Any], __: Policy) -> Plan[str]:
     return Plan(
         FinalStatus.DEAD_LETTERED, "accept", before=(Publish(OutgoingMessage.of(delivery), "dead"),), instead="modify"
     )
@@ -207,7 +207,7 @@ async def test_the_link_is_notified_once_of_a_delivery_cancelled_after_the_grace
 
 async def test_copy_capacity_is_reserved_once_the_before_steps_are_done(autojump_clock: Clock) -> None:
 
-    def both(ending: Ending, delivery: Delivery[Any], _: Policy) -> Plan[str]:
+    def both(ending: Outcome, delivery: Delivery[Any], _: Policy) -> Plan[str]:
         if isinstance(ending, Ack):
             return Plan(FinalStatus.ACKED, "accept")
         before = (Publish(OutgoingMessage(b"before"), "a"), Wait(2.0))

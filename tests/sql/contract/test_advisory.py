@@ -14,7 +14,6 @@ from actors import BatchSubscription, Subscription, open_runtime
 from links.errors import LeaseLost, LinkRefused
 from links.sql import AdvisoryLock, SqlQueue, Table
 from settlement import Ack, DeadLetter, Delivery, Drop, FinalStatus, Outcome, Policy, Retry, RetryAfter
-from settlement.policy import Ending
 from tests.support.fifo_tables import Losses
 from tests.support.sql_databases import MARKS, add_keyed, due_times, sessions, terminate, uncommitted
 from tests.support.sql_links import bodies, open_limited_link, order, receive_exactly, receives_nothing
@@ -76,7 +75,7 @@ async def until_locked(backend: Backend, *lanes: str) -> None:
     ids=str,
 )
 async def test_row_after_each_outcome(
-    variant: str, outcome: Ending, result: str, marks: bool, request: pytest.FixtureRequest
+    variant: str, outcome: Outcome, result: str, marks: bool, request: pytest.FixtureRequest
 ) -> None:
     """The claim has already committed the attempt count."""
     backend = Backend.of(variant, 1, request, marks=marks).create()
@@ -166,7 +165,7 @@ async def test_a_failed_settlement_in_a_batch_affects_only_its_row(backend: Back
 
 @backends("advisory", long=())
 @pytest.mark.parametrize("outcome", [Ack(), RetryAfter(9)], ids=str)
-async def test_settling_a_deleted_row_reports_lease_lost(backend: Backend, outcome: Ending) -> None:
+async def test_settling_a_deleted_row_reports_lease_lost(backend: Backend, outcome: Outcome) -> None:
     add_keyed(backend, ("a", b"1"), ("b", b"2"))
     queue = queue_of(backend)
     async with open_limited_link(queue, limit=1) as link:

@@ -18,8 +18,7 @@ from links.abc import Link
 from links.errors import LeaseLost, LinkRefused, NotApplied
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, SqlQueue, Table
 from settlement import Ack, Delivery, Drop, Policy, Retry, RetryAfter
-from settlement.outcomes import DeadLetter
-from settlement.policy import Ending
+from settlement.outcomes import DeadLetter, Outcome
 from settlement.sql import ClaimStrategy
 from tests.servers.mysql import KINDS
 from tests.support.mysql_tables import MysqlTables
@@ -189,7 +188,7 @@ async def linked(queue: SqlQueue[Any], policy: Policy = RETRY_LIMIT) -> AsyncGen
     ],
 )
 async def test_each_custom_statement_replaces_the_built_in_one(
-    jobs: CustomQueue, outcome: Ending, expected: str, delay: float | None, group: str | None
+    jobs: CustomQueue, outcome: Outcome, expected: str, delay: float | None, group: str | None
 ) -> None:
     """With a custom dead_letter statement, the dead-letter destination need not be an existing table."""
     async with linked(jobs.queue) as link:

@@ -11,7 +11,7 @@ import pytest
 
 from links.sql import SqlQueue
 from settlement import Ack, DeadLetter, Drop, Policy, Retry, RetryAfter
-from settlement.policy import Ending
+from settlement.outcomes import Outcome
 from settlement.sql import Delay
 from tests.support.sql_links import bodies, broker_of, order
 from tests.support.sql_variants import (
@@ -85,7 +85,7 @@ def claimed(backend: Backend, row: dict[str, Any]) -> dict[str, Any]:
     return row if backend.row_lock else retried(row)
 
 
-async def deliver(backend: Backend, row_mode: bool, *outcomes: Ending, policy: Policy = Policy()) -> float:
+async def deliver(backend: Backend, row_mode: bool, *outcomes: Outcome, policy: Policy = Policy()) -> float:
     """Claim and settle the only row once per outcome. Return the time just before the last settlement."""
     queue, row, before = queue_of(backend, row_mode), backend.row(), now()
     async with linked(queue, policy) as link:
@@ -100,7 +100,7 @@ async def deliver(backend: Backend, row_mode: bool, *outcomes: Ending, policy: P
 
 @shapes(marks=True)
 @pytest.mark.parametrize("outcome", [Ack(), Drop("poison")], ids=["ack", "drop"])
-async def test_finishing_marks_the_row(backend: Backend, row_mode: bool, outcome: Ending) -> None:
+async def test_finishing_marks_the_row(backend: Backend, row_mode: bool, outcome: Outcome) -> None:
     original = insert(backend)
     before = await deliver(backend, row_mode, outcome)
     row = backend.row()
@@ -112,7 +112,7 @@ async def test_finishing_marks_the_row(backend: Backend, row_mode: bool, outcome
 
 @shapes(marks=False)
 @pytest.mark.parametrize("outcome", [Ack(), Drop()], ids=["ack", "drop"])
-async def test_finishing_deletes_the_row(backend: Backend, row_mode: bool, outcome: Ending) -> None:
+async def test_finishing_deletes_the_row(backend: Backend, row_mode: bool, outcome: Outcome) -> None:
     insert(backend)
     await deliver(backend, row_mode, outcome)
     assert (backend.rows(), backend.rows("dead")) == ([], [])

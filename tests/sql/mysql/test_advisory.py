@@ -15,7 +15,7 @@ from links.sql.model.session import Result
 from links.sql.mysql import claims
 from links.sql.mysql.session import MysqlSession
 from settlement import Ack, Delivery
-from settlement.policy import Ending
+from settlement.outcomes import Outcome
 from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
 from tests.support.sql_links import bodies, nothing_lost, order
@@ -53,7 +53,7 @@ async def receive_one(link: Link[bytes]) -> Received[bytes]:
     return received
 
 
-async def settle(tables: MysqlTables, link: Link[bytes], received: Received[bytes], outcome: Ending) -> Verdict:
+async def settle(tables: MysqlTables, link: Link[bytes], received: Received[bytes], outcome: Outcome) -> Verdict:
     queue = tables.broker().queue(tables.table(), claim=KEY)
     (verdict,) = await link.settle([order(queue, received, outcome)])
     return verdict
