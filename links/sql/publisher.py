@@ -15,7 +15,6 @@ from typing import Any
 from links.abc import Broker, Publisher
 from links.errors import LinkBroken, LinkRefused, OperationFailed, PublishNotAccepted
 from links.runtime import keep_open, trio_function
-from links.sql import ticks
 from links.sql.connections.submissions import Submission
 from links.sql.consuming.handler_transactions import ClaimHandle, handle_of
 from links.sql.database import Database
@@ -25,6 +24,7 @@ from links.sql.model.session import Parameters, Result, Session
 from links.sql.model.timing import TIMING
 from links.sql.schemas.prepared import EveryRowFails
 from links.sql.tables.table import Table, takes_part_in_sets
+from links.sql.ticks import list_ticks
 from links.sql.writing import keyed_writes
 from links.sql.writing.publish import Insert, NewMessage
 from links.sql.writing.set_listing import needs_set_listing
@@ -160,7 +160,7 @@ class SqlPublisher(StoringPublisher):
         Cancellation:
             Has no effect.
         """
-        read = partial(ticks.list_ticks, self.database.writer(self.table), self.group, names)
+        read = partial(list_ticks, self.database.writer(self.table), self.group, names)
         return await self.database.call(read, f"listing the ticks of {self.name!r}", table=self.table.name)
 
     async def current_time(self) -> datetime:
