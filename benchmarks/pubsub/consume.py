@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import os
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -11,7 +10,6 @@ from itertools import count as counter
 from typing import Any, Final, TypeAlias
 
 import trio
-from google.cloud import pubsub_v1  # pyright: ignore[reportMissingTypeStubs]
 
 from benchmarks.drive import drive, drive_batches, nothing
 from benchmarks.pubsub.service import PROJECT, Service, embedded
@@ -52,18 +50,9 @@ def batches(service: Service, name: str, count: int) -> Timing:
     return stopwatch.timing(count)
 
 
-def google_client(kind: str, service: Service, **options: Any) -> Any:
-    """Create a `SubscriberClient` or `PublisherClient`. Both read the address from the environment."""
-    os.environ["PUBSUB_EMULATOR_HOST"] = service.address
-    try:
-        return getattr(pubsub_v1, kind)(**options)
-    finally:
-        del os.environ["PUBSUB_EMULATOR_HOST"]
-
-
 def google(service: Service, name: str, count: int, scheduler: Any = None) -> Timing:
     """Consume with the streaming pull of Google's client."""
-    subscriber = google_client("SubscriberClient", service)
+    subscriber = service.google_client("SubscriberClient")
     done, timer = threading.Event(), JobTimer(count)
 
     def callback(message: Any) -> None:

@@ -12,7 +12,7 @@ from typing import Any, Final
 import trio
 from google.cloud.pubsub_v1.types import BatchSettings
 
-from benchmarks.pubsub.consume import GOOGLE, ROUNDS, google_client
+from benchmarks.pubsub.consume import GOOGLE, ROUNDS
 from benchmarks.pubsub.latency import LATENCY
 from benchmarks.pubsub.service import BODY, PROJECT, Service, embedded
 from benchmarks.rounds import Comparison, Peer
@@ -44,7 +44,7 @@ async def many(service: Service, count: int) -> Timing:
 
 def google(service: Service, count: int) -> Timing:
     """Pass all messages to Google's client, then wait for the futures."""
-    publisher: Any = google_client("PublisherClient", service, batch_settings=BATCHES)
+    publisher: Any = service.google_client("PublisherClient", batch_settings=BATCHES)
     topic = publisher.topic_path(PROJECT, TOPIC)
     publisher.publish(topic, BODY).result(30)  # connecting does not count on either side
     stopwatch = Stopwatch()

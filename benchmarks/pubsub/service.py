@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from collections.abc import Generator
 from contextlib import contextmanager
-from typing import Final
+from typing import Any, Final
 
 import attrs
 import trio
+from google.cloud import pubsub_v1
 
 from benchmarks.stopwatch import Stopwatch
 from links.pubsub import EmbeddedPubSub, PubSubBroker
-from links.pubsub.connections.wire import CREATE_SUBSCRIPTION, CREATE_TOPIC
 
 PROJECT: Final = "bench"
 BODY: Final = b"x" * 1024
@@ -27,20 +28,22 @@ class Service:
 
     address: str
 
+    def google_client(self, kind: str, **options: Any) -> Any:
+        """Create a `SubscriberClient` or `PublisherClient`. Both read the address from the environment."""
+        os.environ["PUBSUB_EMULATOR_HOST"] = self.address
+        try:
+            return getattr(pubsub_v1, kind)(**options)
+        finally:
+            del os.environ["PUBSUB_EMULATOR_HOST"]
+
     def create(self, name: str, *, subscribed: bool = True) -> None:
         """Create a topic and, if `subscribed`, a subscription of the same name."""
-        trio.run(self._create, name, subscribed)
-
-    async def _create(self, name: str, subscribed: bool) -> None:
-        broker = PubSubBroker(PROJECT, emulator=self.address)
         topic, subscription = f"projects/{PROJECT}/topics/{name}", f"projects/{PROJECT}/subscriptions/{name}"
-        async with broker.connect():
-            await broker.connection.call(CREATE_TOPIC, CREATE_TOPIC.request(name=topic))
-            if subscribed:
-                subscription_request = CREATE_SUBSCRIPTION.request(
-                    name=subscription, topic=topic, ack_deadline_seconds=60
-                )
-                await broker.connection.call(CREATE_SUBSCRIPTION, subscription_request)
+        with self.google_client("PublisherClient") as client:
+            client.create_topic(name=topic)
+        if subscribed:
+            with self.google_client("SubscriberClient") as client:
+                client.create_subscription(name=subscription, topic=topic, ack_deadline_seconds=60)
 
     def fill(self, name: str, count: int) -> None:
         """Publish a backlog of `count` messages."""
