@@ -188,9 +188,9 @@ def decide(outcome: Outcome, delivery: Delivery[Any], facts: Facts, policy: Poli
     """
     if facts.settle is AT_MOST_ONCE:
         return _at_most_once(outcome, delivery, facts, policy)
+    if isinstance(outcome, Ack):  # A class pattern takes twice as long, and nearly every outcome is this one.
+        return _ACK
     match outcome:
-        case Ack():
-            return _ACK
         case Drop():
             return _DROP
         case DeadLetter():

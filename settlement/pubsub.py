@@ -124,9 +124,9 @@ def decide(outcome: Outcome, delivery: Delivery[Any], facts: Facts, policy: Poli
     Raises:
         ValueError: If `outcome` is `DeadLetter()` and the policy has no `dead_letter`.
     """
+    if isinstance(outcome, Ack):  # A class pattern takes twice as long, and nearly every outcome is this one.
+        return _ACK
     match outcome:
-        case Ack():
-            return _ACK
         case Drop():
             if facts.cap is None or delivery.attempt < facts.cap:
                 return _DROP

@@ -37,6 +37,7 @@ from actors.subscription import AnySubscription, BatchSubscription, OfJob
 from actors.supervision.drain import Drain
 from links.abc import Received, log
 from links.base.cleanup import CleanupLimit
+from links.runtime import PROBLEMS
 from settlement.circuit import Charge
 from settlement.groups import raise_bare
 from settlement.outcomes import SKIPPED, Ack, is_ack, per_delivery
@@ -115,7 +116,7 @@ class Caller:
         CALL_REPORT.set(self.report)
         UNINTERRUPTIBLE.set(self._other_threads)
         RAISED.set(self._raised)
-        self._context = TaskContext(CALL_REPORT, THREAD_CALLS, UNINTERRUPTIBLE, RAISED)
+        self._context = TaskContext(CALL_REPORT, THREAD_CALLS, UNINTERRUPTIBLE, RAISED, PROBLEMS)
         self._handler = self._in_layers()
         try:
             yield

@@ -117,9 +117,10 @@ class InFlight:
         self._states[received] = holder
         return True
 
-    def sending(self, settlement: Settlement) -> None:
-        """Note that a settlement is about to be passed to the link."""
-        self._states[settlement.received] = settlement
+    def sending(self, settlements: Sequence[Settlement]) -> None:
+        """Note that these settlements are about to be passed to the link."""
+        for settlement in settlements:
+            self._states[settlement.received] = settlement
 
     def roll_back(self, received: Received[Any], verdict: RolledBack) -> None:
         """Return a delivery to the worker that waits for its commit."""

@@ -35,7 +35,7 @@ from settlement.outcomes import (
     RetryAfter,
     is_postponement,
 )
-from settlement.plans import Plan, counted_anyway
+from settlement.plans import counted_anyway
 from settlement.policy import DEFAULT_FAIL_FAST, Answer, FailFast
 
 _ACK: Final = Ack()
@@ -48,6 +48,7 @@ class Outcomes:
     def __init__(self, subscription: AnySubscription) -> None:
         self._subscription = subscription
         self._source = subscription.source
+        self._decide = subscription.source.decide
         self._policy = subscription.policy
         self._records_retries = isinstance(subscription, OfJob) and self._policy.record_failure
 
@@ -57,7 +58,7 @@ class Outcomes:
         if ending is None:
             # Nearly every call ends so, and neither step has anything to add to an ack.
             for received in batch:
-                plan = self._plan(_ACK, received.delivery)
+                plan = self._decide(_ACK, received.delivery, self._policy)
                 decided.append(Settlement(received, plan) if plan.plain else Decision(received, _ACK, plan=plan))
             return decided
 
@@ -127,7 +128,9 @@ class Outcomes:
         if chosen is DEFAULT_FAIL_FAST:  # the user has declared that this exception is no bug
             decision.outcome = RetryAfter(breaker.wait)
         retry = decision.outcome
-        if isinstance(retry, Retry | RetryAfter) and charge.spares(self._plan(retry, decision.received.delivery).line):
+        if not isinstance(retry, Retry | RetryAfter):
+            return decision
+        if charge.spares(self._decide(retry, decision.received.delivery, self._policy).line):
             delay = retry.delay if isinstance(retry, RetryAfter) else 0
             decision.outcome = RetryAfter(max(breaker.wait, delay), counted=False)
             decision.postponed = True
@@ -136,10 +139,6 @@ class Outcomes:
 
     # --- making the plan
 
-    def _plan(self, outcome: Outcome, delivery: Delivery[Any]) -> Plan[Any]:
-        """Return the transport's plan for an outcome. This must have no effect, because the plan may be discarded."""
-        return self._source.decide(outcome, delivery, self._policy)
-
     def _with_plan(self, decision: Decision) -> Settlement | Decision:
         """Add the plan to a decision. Return a settlement instead if sending that is all that is left to do."""
         outcome = decision.outcome
@@ -147,7 +146,7 @@ class Outcomes:
             return decision
         source = self._source
         delivery = decision.received.delivery
-        plan = self._plan(outcome, delivery)
+        plan = self._decide(outcome, delivery, self._policy)
         if isinstance(outcome, RetryAfter) and not outcome.counted and not source.refunds:
             plan = counted_anyway(plan, "this transport cannot give an attempt back")
 

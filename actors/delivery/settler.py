@@ -298,8 +298,8 @@ class Settler:
                 self._link.forget(received)
                 self._done(settlement, ended)
             else:
-                in_flight.sending(settlement)
                 outgoing.append(settlement)
+        in_flight.sending(outgoing)
 
         # On a link that needs no confirmation, a delivery ends as soon as `Link.settle` has returned.
         sent: _ByStatus = {} if in_flight.needs_confirmation else ended

@@ -21,7 +21,7 @@ from abc import ABC, abstractmethod
 from typing import Any
 
 from actors.delivery.caller import Caller
-from actors.delivery.endings import NotCommitted, Undecodable
+from actors.delivery.endings import Ending, NotCommitted, Undecodable
 from actors.delivery.failures import Failures
 from actors.delivery.outcomes import Outcomes
 from actors.delivery.router import Router
@@ -90,45 +90,50 @@ class SingleWorker(Worker):
                     # The scope was cancelled, on behalf of the delivery that was in the handler.
                     (received,) = self.caller.take_cancelled()
                     await self._router.end_cancelled(received)
-                    del received
+                    del received  # An idle worker must not keep its last body in memory.
                 finally:
                     self.caller.end_call()
 
     async def _handle_backlog(self) -> None:
-        backlog = self._backlog
-        while received := backlog.take() or await backlog.receive():
-            if self._draining():
-                await self._release([received])
-            elif self._may_start(received):
-                await self._handle(received)
-            del received  # An idle worker must not keep its last body in memory.
+        while (received := await self._backlog.receive()) is not None:
+            handling = self._handle(received)
+            del received  # `_handle` may run for the worker's whole life, and must not keep this body in memory.
+            await handling
 
-    async def _handle(self, received: Received[Any]) -> None:
-        """Decode a delivery, call the handler, make the plan for its ending, and pass that on."""
+    async def _handle(self, received: Received[Any] | None) -> None:
+        """Handle a delivery, and further ones for as long as any is ready. A call for each would be slow."""
         caller = self.caller
-        batch = (received,)
-        delivery = self._read(received)
-        if isinstance(delivery, Delivery):
-            ending = await caller.call_handler(delivery, batch)
-        else:
-            ending = Undecodable(delivery)
+        while received is not None:
+            # Find out how the work on the delivery ends, usually by calling the handler.
+            batch = (received,)
+            ending: Ending
+            if received.rolled_back is not None:
+                ending = NotCommitted(received.rolled_back)
+                received.rolled_back = None
+            elif self._draining():
+                await self._release(batch)
+                return
+            elif not self._may_start(received):
+                return
+            elif isinstance(delivery := self._read(received), Delivery):
+                ending = await caller.call_handler(delivery, batch)
+            else:
+                ending = Undecodable(delivery)
 
-        while True:
+            # Make the plan, and pass it on. Most plans only have to be sent, which is quicker without the router.
             (decided,) = self._outcomes.make_plans(batch, ending)
             if type(decided) is Settlement and not received.commits:
-                # Most plans only have to be sent. The router would do the same, but more slowly.
                 if caller.report.context is not None:
                     caller.end_call()
                 self._settler.submit(decided)
                 if self._awaits_settlement:
                     await self._in_flight.capacity.unblocked(received).wait()
-                return
-
-            self._failures.report([decided])
-            await self._router.pass_on([decided])
-            if received.rolled_back is None:
+            else:
+                self._failures.report([decided])
+                await self._router.pass_on([decided])
+                if received.rolled_back is not None:
+                    continue  # The ack did not commit, so the delivery has a second ending.
                 caller.end_call()
-                return
-            # The ack did not commit, so the delivery has a second ending.
-            ending = NotCommitted(received.rolled_back)
-            received.rolled_back = None
+
+            del ending, decided  # They would keep a body in memory during the next call.
+            received = self._backlog.take()

@@ -56,7 +56,7 @@ async def test_a_delivery_being_settled_can_be_lost_only_if_the_link_needs_confi
     in_flight = InFlight(SimpleNamespace(proves=proves), capacity, recorder, FinalStatus.UNSETTLED)
     received = Received(make_delivery(b""))
     in_flight.take([received])
-    in_flight.sending(Settlement(received, Plan(FinalStatus.ACKED, "accept")))
+    in_flight.sending([Settlement(received, Plan(FinalStatus.ACKED, "accept"))])
 
     assert in_flight.lose(FinalStatus.SUPERSEDED, received) is proves
     assert (received in in_flight.open) is not proves
