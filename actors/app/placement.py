@@ -72,7 +72,7 @@ class Placement:
 
         Raises `ValueError`, which begins with `role`, if the test's broker has no equivalent.
         """
-        broker = queue.broker if isinstance(queue, Source | Publisher) else None
+        broker = _broker_of(queue)
         if broker is None or not self.replaces(broker):
             return queue
         equivalent = self.broker.adopt(queue)
@@ -208,3 +208,7 @@ def check_options(job: Job[Any], broker: Broker, options: Iterable[str]) -> None
             f"job {job.name!r} uses {' and '.join(missing)}, which {type(broker).__name__} does not support; nothing "
             "was published or received. Remove the option, or give the job a SQL broker with Job(…, broker=…)"
         )
+
+
+def _broker_of(queue: object) -> Broker | None:
+    return queue.broker if isinstance(queue, Source | Publisher) else None
