@@ -42,7 +42,7 @@ from actors.state import (
     is_suspended,
     state_after,
 )
-from actors.subscription import AnySubscription, BatchSubscription, OfJob
+from actors.subscription import AnySubscription
 from actors.supervision.drain import Drain
 from actors.supervision.startup import StartUp
 from actors.supervision.supervisor import RestartLimits, Supervisor, unless_broken
@@ -62,24 +62,10 @@ LISTED: Final = 5
 """The most running calls that are listed for a subscription, and the most ids for a batch."""
 
 
-def warn_of_default_drop(subscription: AnySubscription) -> None:
-    """Log a warning if the subscription drops undecodable messages without having chosen to."""
-    serial = not isinstance(subscription, BatchSubscription) and subscription.serial_by is not None
-    decodes = subscription.decode is not None or serial or subscription.source.decodes
-    if decodes and subscription.policy.drops_undecodable_by_default:
-        log.warning(
-            "%s: messages that cannot be decoded will be dropped, so a decoding bug can empty the queue. To keep "
-            "them, set dead_letter or on_undecodable=FailFast() in the Policy; to drop them without this warning, "
-            "set on_undecodable=Drop()",
-            subscription.name,
-            extra=log_fields(subscription.name),
-        )
-
-
 class RunningSubscription:
     """Runs one subscription in a runtime: it attaches and restarts its links, and keeps its state and ledger.
 
-    `job_exhausted` is called whenever an app's job fails beyond its restart limits. The job is retried nevertheless.
+    `exhausted` is called whenever it fails beyond its restart limits after start-up. It is retried nevertheless.
     """
 
     def __init__(
@@ -90,7 +76,7 @@ class RunningSubscription:
         limits: RestartLimits,
         blocking: BlockingWatch,
         *,
-        job_exhausted: Callable[[RunningSubscription, LinkGaveUp], None],
+        exhausted: Callable[[RunningSubscription, LinkGaveUp], None],
     ) -> None:
         name = subscription.name
         self.subscription = subscription
@@ -98,7 +84,7 @@ class RunningSubscription:
         self.recorder = LedgerRecorder(name, dispatch)
         self._drain = drain
         self._dispatch = dispatch
-        self._job_exhausted = job_exhausted
+        self._exhausted = exhausted
         self._throttle = Throttle(subscription.rate)
         self.admission = Admission(subscription, self.recorder, drain)
         self._cause = Cause.STARTING
@@ -143,7 +129,6 @@ class RunningSubscription:
 
     async def run(self, startup: StartUp) -> None:
         """Run until drained. Raises `LinkGaveUp` and `HandlerFailed`."""
-        warn_of_default_drop(self.subscription)
         self._gate = startup.gate
         self._now = trio.lowlevel.current_clock().current_time
         try:
@@ -288,19 +273,19 @@ class RunningSubscription:
         return self._supervisor.failed(error, paused=self.paused and startup.gate.is_set())
 
     def _limit_exceeded(self, operation: str, error: LinkGaveUp) -> None:
-        """Raise the error of an operation that has exceeded a restart limit, unless it is a running app's job's."""
-        if not isinstance(self.subscription, OfJob) or self._gate is None or not self._gate.is_set():
+        """Report that an operation has exceeded a restart limit, or raise its error during start-up."""
+        if self._gate is None or not self._gate.is_set():
             raise error
         if operation not in self.recorder.degraded:
             return
         is_new = not self.is_exhausted
         self.recorder.overdue.add(operation)
-        self._job_exhausted(self, error)
+        self._exhausted(self, error)
         if is_new and not self._drain.requested.is_set():
             name = self.subscription.name
             log.error(
-                "%s keeps failing: %s. It stays degraded and is retried, because other jobs of its broker work; fix "
-                "the cause, and it recovers without a restart",
+                "%s keeps failing: %s. It stays degraded and is retried, because other queues of its broker work; "
+                "fix the cause, and it recovers without a restart",
                 name,
                 error.why,
                 extra=log_fields(name),
@@ -308,7 +293,7 @@ class RunningSubscription:
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether this job is still failing after it has exceeded a restart limit."""
+        """Whether this subscription is still failing after it has exceeded a restart limit."""
         return bool(self.recorder.overdue)
 
     def connection_failed(self, error: LinkError) -> None:

@@ -28,7 +28,7 @@ from actors.running_subscription import RunningSubscription
 from actors.schedules.schedule import Schedule
 from actors.schedules.scheduler import RunningSchedule, Scheduler, schedulers_of, warn_of_doubtful_times
 from actors.sets import wakers_of
-from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, OfJob, Subscription, limiting_of
+from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, Subscription, limiting_of
 from actors.supervision.connection import Connection
 from actors.supervision.drain import Drain
 from actors.supervision.startup import StartUp
@@ -201,7 +201,7 @@ class Runtime:
             self._dispatch,
             RestartLimits.of(None, None) if is_optional_relay(subscription) else self._limits,
             self._blocking,
-            job_exhausted=self._job_exhausted,
+            exhausted=self._exhausted,
         )
         if isinstance(subscription.handler, StoredDelayRelay):
             subscription.handler.recorder = running.recorder
@@ -232,22 +232,18 @@ class Runtime:
             self._update_states()
 
     @property
-    def _jobs(self) -> list[RunningSubscription]:
-        return [running for running in self._subscriptions.values() if isinstance(running.subscription, OfJob)]
-
-    @property
     def _essential(self) -> list[RunningSubscription]:
         """The subscriptions without the optional relays, whose state must not decide that of the runtime."""
         return [running for running in self._subscriptions.values() if not is_optional_relay(running.subscription)]
 
-    def _job_exhausted(self, job: RunningSubscription, error: LinkGaveUp) -> None:
-        """Give up if all jobs of this job's broker have exceeded their limits. One job must not stop the others."""
-        if all(each.is_exhausted for each in self._jobs if each.source.broker is job.source.broker):
+    def _exhausted(self, running: RunningSubscription, error: LinkGaveUp) -> None:
+        """Give up if all subscriptions of this one's broker have exceeded their limits. One must not stop the rest."""
+        if all(each.is_exhausted for each in self._essential if each.source.broker is running.source.broker):
             self._give_up(error)
 
     def _give_up(self, error: LinkGaveUp) -> None:
-        """Stop with this error. A running app drains first, so that its handlers can finish and use no attempt."""
-        if not (self._started and self._jobs):
+        """Stop with this error. Once started, the runtime drains first, so that its handlers can finish."""
+        if not self._started:
             raise error
         if self._gave_up is None:
             self._gave_up = error

@@ -45,9 +45,8 @@ class Subscription(Generic[T]):
     Raises:
         TypeError: The handler is neither async nor annotated to return an awaitable, `decode` or `serial_by` is
             async, one of them takes the wrong arguments, or `source`, `policy` or `breaker` has the wrong type.
-        ValueError: A name or number is out of range, or the transport cannot apply the policy. For example, some
-            transports need `max_attempts` and `dead_letter` together. `serial_by` cannot be used with row locks or
-            advisory locks.
+        ValueError: A name or number is out of range, or the transport cannot apply the policy. For example,
+            `max_attempts` needs `dead_letter`, and `serial_by` cannot be used with row locks or advisory locks.
 
     Attributes:
         source: A broker's queue, topic, table or subscription.
@@ -172,8 +171,8 @@ class BatchSubscription(Generic[T]):
     """A source, and a handler that is called with lists of deliveries. Creating one does no I/O.
 
     The handler returns one outcome for the whole batch, or a sequence with one outcome per delivery. If the sequence is
-    too short, an error is logged and the remaining deliveries are retried. If the handler raises, the policy applies to
-    each delivery, unless `isolate_failures` is set. Undecodable messages are left out of the batch.
+    too short, an error is logged and the remaining deliveries are retried. If the handler raises, it is called again
+    for each delivery alone; see `isolate_failures`. Undecodable messages are left out of the batch.
 
     Raises:
         TypeError: As for `Subscription`.
@@ -193,9 +192,10 @@ class BatchSubscription(Generic[T]):
         middleware: As for `Subscription`, but called with the list of deliveries.
         stuck_after: As for `Subscription`.
         breaker: As for `Subscription`. A call that acknowledges any delivery is a success, and a probe has only one.
-        isolate_failures: If True and the handler raises for several deliveries, it is next called for each of them
-            alone, with the same `attempt`. The policy then applies only to those that fail alone. Exceeding `within`
-            counts as raising. The single calls come in order, before any other batch, and a breaker counts only them.
+        isolate_failures: Whether a handler that raises for several deliveries is next called for each of them alone,
+            with the same `attempt`. The policy then applies only to those that fail alone. Exceeding `within` counts as
+            raising. The single calls come in order, before any other batch, and a breaker counts only them. True by
+            default. If it is False, the policy applies to every delivery of the failed batch.
         on_dead_letter: As for `Subscription`. It is called for one delivery at a time.
     """
 
@@ -232,7 +232,7 @@ class BatchSubscription(Generic[T]):
         middleware: Iterable[Middleware] = (),
         stuck_after: Duration | None = 300.0,
         breaker: Breaker | None = None,
-        isolate_failures: bool = False,
+        isolate_failures: bool = True,
         on_dead_letter: OnDeadLetter[R] | None = None,
     ) -> None: ...
 
@@ -253,7 +253,7 @@ class BatchSubscription(Generic[T]):
         middleware: Iterable[Middleware] = (),
         stuck_after: Duration | None = 300.0,
         breaker: Breaker | None = None,
-        isolate_failures: bool = False,
+        isolate_failures: bool = True,
         on_dead_letter: OnDeadLetter[M] | None = None,
     ) -> None: ...
 
@@ -273,7 +273,7 @@ class BatchSubscription(Generic[T]):
         middleware: Iterable[Middleware] = (),
         stuck_after: Duration | None = 300.0,
         breaker: Breaker | None = None,
-        isolate_failures: bool = False,
+        isolate_failures: bool = True,
         on_dead_letter: OnDeadLetter[Any] | None = None,
     ) -> None:
         self.__attrs_init__(  # pyright: ignore[reportUnknownMemberType, reportAttributeAccessIssue]  # attrs makes it
@@ -301,19 +301,6 @@ class BatchSubscription(Generic[T]):
 
 
 AnySubscription: TypeAlias = Subscription[Any] | BatchSubscription[Any]
-
-
-class OfJob:
-    """Internal. Marks the subscription that an `App` builds for a job. The runtime treats it differently in five ways.
-
-    * A delivery that a drain cancels uses no attempt, wherever the transport can avoid that.
-    * The outcome of a thread counts although it outlasts its lease or the grace period.
-    * It is retried beyond its restart limits while other jobs of its broker work, and the runtime drains to give up.
-    * A result that is not an outcome makes a dead letter at once, because a retry would repeat finished work.
-    * With `record_failure`, a message that is retried keeps the cause, wherever the transport can store it.
-    """
-
-    __slots__ = ()
 
 
 @attrs.frozen
@@ -364,6 +351,15 @@ def in_flight_limit(subscription: AnySubscription) -> int:
         with contextlib.suppress(ValueError):  # the source has an explicit limit, or serves one delivery per handler
             return source.limit(concurrency, _SERIAL_ROOM)
     return source.limit(concurrency)
+
+
+def records_failures(subscription: AnySubscription) -> bool:
+    """Return whether a subscription's dead letters get a failure record. By default they do if they have headers."""
+    policy = subscription.policy
+    if policy.record_failure or not policy.may_record_failure:
+        return bool(policy.record_failure)
+    to = policy.dead_letter
+    return (to if isinstance(to, Publisher) else subscription.source).has_headers
 
 
 def takes_headers(decode: Callable[..., object] | None) -> bool:
@@ -518,4 +514,12 @@ def _validate(source: Source[Any], handler: object, decode: object, name: str | 
             f"not {policy.dead_letter!r}"
         )
     source.check(policy)
+    if policy.max_attempts is not None and policy.dead_letter is None and not policy.discards:
+        raise ValueError(
+            f"{named}: max_attempts={policy.max_attempts} needs a place for the messages that reach it; set "
+            "dead_letter to a name or a publisher, or to Drop() to have them rejected, which deletes them unless the "
+            "queue has a dead-letter exchange or address"
+        )
+    if policy.discards and policy.max_attempts is None:
+        raise ValueError(f"{named}: dead_letter=Drop() applies after the last attempt, so it needs max_attempts")
     return named

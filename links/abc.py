@@ -142,9 +142,8 @@ class Received(Generic[R]):
         claim: An object shared by deliveries that one commit settles. A batch never mixes claims. After the first such
             delivery, `Link.receive` is called only with room for a whole batch. None if the delivery is settled
             independently.
-        interrupted: Whether a drain's grace period ended, or another delivery of the batch lost its lease, during an
-            attempt that should be given back. That is any attempt of an `App`'s job, and otherwise the message's last
-            attempt or a later one.
+        interrupted: Whether a drain's grace period ended, or another delivery of the batch lost its lease, during the
+            attempt, which should therefore be given back.
         lapsed: Whether the runtime has stopped the work on this delivery, because its lease could not be renewed in
             time. It is set only on a link that `keeps_leases`.
         sent_with: Private state of the runtime, for a settlement that the broker has yet to confirm.
@@ -459,12 +458,10 @@ class Source(ABC, Generic[R]):
             subscription, one per `place`, and publishes due copies as `forwarded` specifies.
         is_optional_store: Internal. Whether this is a `store` that an app has added by itself, and can do without. Its
             relay then never stops the runtime, and the commands do not list it.
-        decodes: Whether the source can find a valid message undecodable. If so, the runtime warns about the default
-            `on_undecodable`, as it does for a subscription with a decoder.
         refunds: True if `decide` observes `RetryAfter.counted`, and `postpone` is implemented. Otherwise every delay
             counts as an attempt, and the runtime warns once.
         has_due_times: Internal. Whether a message can arrive before it is due, so that `plan_early` is needed.
-        has_headers: For the runtime: whether its messages can have headers. If not, tracing adds none.
+        has_headers: For the runtime: whether its messages can have headers, such as a trace or a failure record.
         table_name: For the runtime: the name of the table that has the queue, and perhaps others, or None.
         set_roles: For the runtime: what its messages can be in job sets. If anything, `in_sets` is implemented.
     """
@@ -478,7 +475,6 @@ class Source(ABC, Generic[R]):
     copies: int = 0
     store: Source[Any] | None = None
     is_optional_store: bool = False
-    decodes: bool = False
     refunds: bool = False
     has_due_times: bool = False
     has_headers: bool = True
@@ -731,7 +727,7 @@ class Publisher(ABC):
     Attributes:
         broker: The broker to publish to.
         name: The address to show in errors and logs. It never contains credentials.
-        has_headers: For the runtime: whether its messages can have headers. If not, tracing adds none.
+        has_headers: For the runtime: whether its messages can have headers, such as a trace or a failure record.
         checks_access: For the runtime: whether `check_access` is implemented.
         pipelines_keys: For the runtime: whether `publish_many` may have several unconfirmed messages with the same key.
             Set it if a failure also fails the later messages of its key, provided that their `start_publish` calls were
@@ -1193,13 +1189,11 @@ class JobQueue:
         source: The source. Its delays survive a crash.
         publisher: A publisher that reaches the source.
         dead_letter: The default for `Policy.dead_letter`.
-        record_failure: Whether its dead letters can have a failure record.
     """
 
     source: Source[Any]
     publisher: Publisher
     dead_letter: str | Publisher
-    record_failure: bool = True
 
 
 @runtime_checkable

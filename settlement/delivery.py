@@ -53,6 +53,8 @@ class Delivery(Generic[T]):
     """Private state of the transport. Decoding preserves it."""
     member_of: str | None = None
     after: str | None = None
+    _last_failed: int = attrs.field(default=0, repr=False)
+    """The latest attempt whose failure is recorded with the message, or 0."""
 
 
 _Draft: Any = attrs.make_class(
@@ -81,14 +83,15 @@ def new_delivery(  # noqa: PLR0917 -- keywords would cost more than setting the 
     handle: Any = None,
     member_of: str | None = None,
     after: str | None = None,
+    last_failed: int = 0,
 ) -> Delivery[T]:
     """Create a `Delivery` about three times faster than its constructor does.
 
-    Transports call this for every message. The arguments are the attributes of `Delivery`, and the transport's private
-    `handle`.
+    Transports call this for every message. The arguments are the attributes of `Delivery`, the transport's private
+    `handle`, and the latest attempt whose failure is recorded with the message.
     """
     delivery: Delivery[T] = _Draft(
-        body, message, headers, attempt, redelivery_count, source, id, key, handle, member_of, after
+        body, message, headers, attempt, redelivery_count, source, id, key, handle, member_of, after, last_failed
     )
     try:
         delivery.__class__ = Delivery
@@ -111,7 +114,16 @@ def decoded(delivery: Delivery[Any], message: T) -> Delivery[T]:
         delivery._handle,  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
         delivery.member_of,
         delivery.after,
+        delivery._last_failed,  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
     )
+
+
+def unexplained_attempts(delivery: Delivery[Any]) -> int:
+    """Return how many earlier attempts came after the latest recorded failure, and so may have crashed."""
+    last_failed = delivery._last_failed  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+    if last_failed > delivery.attempt:  # Someone has reset the count since.
+        last_failed = 0
+    return delivery.attempt - 1 - last_failed
 
 
 @runtime_checkable

@@ -57,7 +57,7 @@ def longest_delay(policy: Policy) -> float:
     if policy.retry_decision(1) is not RetryDecision.BACK:
         return 0.0
     longest = 0.0
-    for answer in (policy.on_error, policy.on_undecodable, *policy.failures.values()):
+    for answer in policy.actions:
         if isinstance(answer, RetryAfter):
             longest = max(longest, answer.delay)
         elif isinstance(answer, Backoff):

@@ -11,6 +11,7 @@ import attrs
 
 from settlement.delivery import Delivery
 from settlement.groups import leaves
+from settlement.masking import mask_urls
 from settlement.outcomes import DeadLetter, Outcome, Retry
 
 FAILURE_HEADERS: Final = (
@@ -36,18 +37,19 @@ _WORKER: Final = re.compile(r"(?P<host>.*) (?P<pid>[0-9]{1,20}) (?P<time>\S+)", 
 
 @attrs.frozen
 class FailureRecord:
-    """Why a message was dead-lettered. `Policy(record_failure=True)` stores it in the dead letter's headers.
+    """Why a message was dead-lettered. It is stored in the dead letter's headers; see `Policy.record_failure`.
 
     The headers are `x-failure-error-type`, `x-failure-reason`, `x-failure-attempts`, `x-failure-source`,
     `x-failure-time` (ISO 8601, in UTC), `x-failure-worker` and, if there is a place, `x-failure-place`. If they do not
     fit, or the message is too malformed to take them, it is dead-lettered without them and a warning is logged.
 
-    A job of an `App` that is waiting for a retry has such a record too, in a queue table or in memory.
+    A message that is waiting for a retry has such a record too, in a queue table or in memory.
 
     Attributes:
         error_type: The name of the exception's class, or an empty string if nothing was raised. For an exception
             group, that of the first exception inside it.
         reason: The reason given to `DeadLetter` and the text of the exception. At most 1,000 bytes are stored.
+            The credentials and the query values of any URL in it are masked.
         attempts: The attempt number of the last delivery.
         source: The queue, table, group or subscription that the message came from.
         time: When the last delivery failed, by the consumer's clock.
@@ -127,7 +129,7 @@ def failure_of(
 ) -> FailureRecord:
     """Build the record for a delivery that `outcome` dead-letters, in the process that `host` and `pid` name."""
     error_type = ""
-    reason = outcome.reason if isinstance(outcome, DeadLetter) else ""
+    reason = mask_urls(outcome.reason) if isinstance(outcome, DeadLetter) else ""
     if error is not None:
         first, *others = leaves(error)
         error_type = type(first).__name__
@@ -163,7 +165,7 @@ def describe_error(error: Exception) -> str:
 
 def _text(error: Exception) -> str:
     try:
-        return " ".join([str(error), *getattr(error, "__notes__", ())])
+        return mask_urls(" ".join([str(error), *getattr(error, "__notes__", ())]))
     except Exception:  # noqa: BLE001 -- a broken `__str__` must not prevent the dead letter
         return "<str() failed>"
 

@@ -11,7 +11,7 @@ import attrs
 
 from settlement.backoff import Backoff
 from settlement.callables import sync_call_problem
-from settlement.delivery import Delivery, Destination, name_of
+from settlement.delivery import Delivery, Destination, name_of, unexplained_attempts
 from settlement.groups import leaves
 from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter, describe_invalid
 
@@ -41,8 +41,9 @@ Answer: TypeAlias = Ack | Retry | RetryAfter | Drop | DeadLetter | FailFast
 FailureAnswer: TypeAlias = Answer | Callable[[Delivery[Any], Exception], Answer]
 """A failure action, or a synchronous function of `(delivery, error)` that returns one."""
 
-DEFAULT_RETRY = Retry()
-"""The default `on_error`. Its identity tells it from a `Retry()` that the user chose."""
+_BACKOFF = Backoff()
+KEEP = RetryAfter(60, counted=False)
+"""The default `on_undecodable` of a policy without a dead-letter destination. The runtime knows it by its identity."""
 DEFAULT_FAIL_FAST = FailFast()
 """The default `on_error` of a policy with neither a retry limit nor a dead-letter destination."""
 
@@ -68,24 +69,27 @@ def _frozen(failures: Mapping[type[Exception], FailureAnswer]) -> Mapping[type[E
     return MappingProxyType(dict(failures))
 
 
-@attrs.frozen(kw_only=True)
+@attrs.frozen(kw_only=True, repr=False)
 class Policy:
     """The retry limit, dead-letter destination and failure handling of a subscription.
 
-    Set `max_attempts` and `dead_letter` together. SQL and Pub/Sub subscriptions require both or neither. AMQP and
-    in-memory subscriptions accept each combination:
+    By default, no failure removes a message. Set `max_attempts` and `dead_letter` together:
 
-    * Both: a message is retried until attempt `max_attempts`, and is then dead-lettered.
-    * Only `max_attempts`: after the last attempt the message is **deleted**, unless the broker dead-letters it.
-    * Only `dead_letter`: **nothing is retried**. The first `Retry` or `RetryAfter`, and by default the first exception,
-      dead-letters the message. Set `max_attempts` to allow retries.
-    * Neither: retries are unlimited, and by default an exception stops the runtime.
+    * With both, a message is retried until attempt `max_attempts`, and is then dead-lettered.
+    * With neither, retries are unlimited, and by default an exception stops the runtime.
+
+    AMQP and in-memory subscriptions accept two further combinations:
+
+    * With `max_attempts` and `dead_letter=Drop()`, the message is rejected after its last attempt. The broker then
+      deletes it, unless the queue has a dead-letter exchange or address of its own.
+    * With only `dead_letter`, nothing is retried. The first `Retry` or `RetryAfter`, and by default the first
+      exception, dead-letters the message.
 
     `on_error`, `on_undecodable` and the values of `failures` are *failure actions*: `Ack()`, `Retry()`,
     `RetryAfter(delay)`, `Drop()`, `DeadLetter()` or `FailFast()`. Each can also be a synchronous function that takes
     the delivery and the exception, and returns an action. `Backoff` is such a function::
 
-        Policy(max_attempts=5, dead_letter="orders.dead", on_error=Backoff())
+        Policy(max_attempts=5, dead_letter="orders.dead", on_error=Backoff(initial=10))
 
     If that function raises or returns anything else, the runtime stops and the delivery stays unsettled.
 
@@ -98,31 +102,31 @@ class Policy:
         max_attempts: The retry limit: the number of attempts per message, including the first. None by default; see
             above.
         dead_letter: The dead-letter destination: a name on the subscription's broker, or a publisher on any broker.
-            None by default.
-        on_error: The action when the handler raises. Defaults to `Retry()`, which does not wait, if `max_attempts` or
-            `dead_letter` is set, and to `FailFast()` otherwise.
+            None by default. It also reads as None if you have passed `Drop()`.
+        on_error: The action when the handler raises. Defaults to `Backoff()` if `max_attempts` or `dead_letter` is set,
+            and to `FailFast()` otherwise.
         on_undecodable: The action when a message cannot be decoded; the handler is not called. Defaults to
-            `DeadLetter()` if `dead_letter` is set, and to `Drop()` otherwise. With the latter default a bug in a
-            decoder drops every message, so the runtime warns at start-up. `FailFast()` keeps the message, and an
-            explicit `Drop()` silences the warning.
+            `DeadLetter()` if there is a dead-letter destination. Otherwise the message stays, and returns every minute
+            without using an attempt. If the source cannot delay it, the runtime stops instead.
         failures: Actions for specific exception classes, which take precedence over `on_error`. The closest class in
             the exception's MRO wins.
-        record_failure: Whether to add a `FailureRecord` to the headers of each dead letter. It includes the text of the
-            exception. A queue table needs a `headers` column. False by default.
+        record_failure: Whether to store a `FailureRecord`, which includes the text of the exception, in the headers of
+            each dead letter. The default, None, stores it if the destination has headers. True refuses a queue table
+            that has no `headers` column.
         isolate_crashes: Whether to dead-letter a message that keeps killing the process. A delivery one past
             `max_attempts` is handled alone, and a later one is dead-lettered without a call. True by default, but it
             applies only with `max_attempts` and `dead_letter`, on a source that counts crashes as attempts. Row locks
-            do not count them, and neither does an AMQP source with `count="copies"`. RabbitMQ's classic queues from 4.3
-            on and Artemis's queues count them only for an `App`. Before a delivery is handled alone, the subscription
-            finishes or returns its other messages. Other subscriptions and processes keep consuming.
+            do not count them, and neither does an AMQP source with `count="copies"`. Before a delivery is handled
+            alone, the subscription finishes or returns its other messages. Other subscriptions and processes keep
+            consuming.
     """
 
     max_attempts: int | None = None
-    dead_letter: str | Destination | None = None
+    _dead_letter: str | Destination | Drop | None = attrs.field(default=None, alias="dead_letter")
     on_error: FailureAnswer | None = None
     on_undecodable: FailureAnswer | None = None
     failures: Mapping[type[Exception], FailureAnswer] = attrs.field(default=MappingProxyType({}), converter=_frozen)
-    record_failure: bool = False
+    record_failure: bool | None = None
     isolate_crashes: bool = True
 
     def __attrs_post_init__(self) -> None:
@@ -130,13 +134,13 @@ class Policy:
             positive("max_attempts", self.max_attempts)
         if self.dead_letter is not None:
             if not isinstance(self.dead_letter, str | Destination):
-                raise ValueError(f"dead_letter must be a name or a publisher, not {self.dead_letter!r}")
+                raise ValueError(f"dead_letter must be a name, a publisher or Drop(), not {self.dead_letter!r}")
             if not name_of(self.dead_letter):
                 raise ValueError("dead_letter must not be an empty name")
-        for name in ("record_failure", "isolate_crashes"):
-            value = getattr(self, name)
-            if not isinstance(value, bool):
-                raise ValueError(f"{name} must be True or False, not {value!r}")
+        if not isinstance(self.record_failure, bool | None):
+            raise ValueError(f"record_failure must be True, False or None, not {self.record_failure!r}")
+        if not isinstance(self.isolate_crashes, bool):
+            raise ValueError(f"isolate_crashes must be True or False, not {self.isolate_crashes!r}")
         if self.record_failure and self.dead_letter is None:
             raise ValueError("record_failure=True requires Policy(dead_letter=...)")
 
@@ -149,6 +153,9 @@ class Policy:
             self._check("on_error", self.on_error)
         for error, answer in self.failures.items():
             self._check(f"failures[{error.__name__}]", answer)
+
+    def __repr__(self) -> str:
+        return f"Policy({', '.join(f'{name}={value!r}' for name, value in options_of(self).items())})"
 
     def _check(self, name: str, answer: object) -> None:
         """Raise `ValueError` unless the option `name` is a usable failure action, or a function that can return one."""
@@ -166,14 +173,29 @@ class Policy:
             raise ValueError(f"{name}=DeadLetter() requires Policy(dead_letter=...)")
 
     @property
+    def dead_letter(self) -> str | Destination | None:
+        """The dead-letter destination, or None if there is none."""
+        return None if isinstance(self._dead_letter, Drop) else self._dead_letter
+
+    @property
     def dead_letter_name(self) -> str | None:
         """The name of the dead-letter destination, or None if there is none."""
         return None if self.dead_letter is None else name_of(self.dead_letter)
 
     @property
-    def drops_undecodable_by_default(self) -> bool:
-        """Whether an undecodable message is dropped only because neither `on_undecodable` nor `dead_letter` is set."""
-        return self.on_undecodable is None and self.dead_letter is None
+    def discards(self) -> bool:
+        """For the runtime: whether `dead_letter=Drop()` lets the retry limit discard messages."""
+        return isinstance(self._dead_letter, Drop)
+
+    @property
+    def may_record_failure(self) -> bool:
+        """For the runtime: whether the causes of failures are stored wherever there are headers for them."""
+        return self.record_failure is not False and self.dead_letter is not None
+
+    @property
+    def actions(self) -> tuple[FailureAnswer | None, ...]:
+        """For the runtime: the actions for exceptions, including the default, and the chosen `on_undecodable`."""
+        return self._default, self.on_undecodable, *self.failures.values()
 
     def retry_decision(self, attempt: int) -> RetryDecision:
         """Apply the retry limit to a requested retry.
@@ -202,7 +224,9 @@ class Policy:
         if not self.isolate_crashes or self.max_attempts is None or self.dead_letter is None:
             return 0
         # A retry-count header can come from another queue, so it is no evidence of a crash.
-        return max(0, min(delivery.attempt - self.max_attempts, delivery.redelivery_count or 0))
+        overrun = min(delivery.attempt - self.max_attempts, delivery.redelivery_count or 0)
+        # Nor is an attempt whose failure was recorded, which can be past the limit if a release has lowered that.
+        return max(0, min(overrun, unexplained_attempts(delivery)))
 
     def failed(self, delivery: Delivery[Any], error: Exception) -> Answer:
         """Choose the action for an exception that the handler raised.
@@ -245,7 +269,7 @@ class Policy:
         """
         answer = self.on_undecodable
         if answer is None:
-            answer = Drop() if self.drops_undecodable_by_default else DeadLetter()
+            answer = KEEP if self.dead_letter is None else DeadLetter()
         return self._evaluate(answer, delivery, error)
 
     @property
@@ -253,7 +277,7 @@ class Policy:
         """The failure action for an exception that `failures` does not cover."""
         if self.on_error is not None:
             return self.on_error
-        return DEFAULT_FAIL_FAST if self.max_attempts is None and self.dead_letter is None else DEFAULT_RETRY
+        return DEFAULT_FAIL_FAST if self.max_attempts is None and self.dead_letter is None else _BACKOFF
 
     def _configured_for(self, error: Exception) -> FailureAnswer:
         for cls in type(error).__mro__:
@@ -276,6 +300,13 @@ class Policy:
                 "a policy function returned DeadLetter(), which requires Policy(dead_letter=...)"
             ) from error
         return action
+
+
+def options_of(policy: Policy) -> dict[str, Any]:
+    """Return the keyword arguments that make an equal policy, without those that have their defaults."""
+    default = Policy()
+    given = (field for field in attrs.fields(Policy) if getattr(policy, field.name) != getattr(default, field.name))
+    return {field.alias: getattr(policy, field.name) for field in given}
 
 
 def is_uncounted(outcome: RetryAfter, delivery: Delivery[Any], policy: Policy) -> bool:

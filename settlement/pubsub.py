@@ -102,8 +102,8 @@ def check(facts: Facts, policy: Policy) -> None:
         )
     if cap is not None and to is None:
         raise ValueError(
-            f"dead_letter must be a topic name, not None: {name!r} has max_attempts={cap}, and Pub/Sub requires both "
-            "or neither"
+            f"dead_letter must be a topic name, not {'Drop()' if policy.discards else None}: {name!r} has "
+            f"max_attempts={cap}, and Pub/Sub requires both or neither"
         )
     if cap is not None and cap not in CAP_RANGE:
         raise ValueError(
@@ -133,7 +133,7 @@ def decide(outcome: Outcome, delivery: Delivery[Any], facts: Facts, policy: Poli
             return _warn_if_past_limit(_DROP_AT_CAP, delivery, facts)
         case DeadLetter():
             return _dead_letter(delivery, policy)
-        case Retry() | RetryAfter() if policy.record_failure and delivery.attempt == facts.cap:
+        case Retry() | RetryAfter() if policy.may_record_failure and delivery.attempt == facts.cap:
             notice = CapReached(delivery.attempt, policy.dead_letter_name)
             return attrs.evolve(_dead_letter(delivery, policy), notice=notice)
         case Retry():

@@ -344,8 +344,8 @@ def check(facts: Facts, policy: Policy) -> None:
         return
     if dead_letter is None:
         raise ValueError(
-            f"dead_letter must be a name or a publisher, not None: {facts.queue!r} has "
-            f"max_attempts={policy.max_attempts}, and a queue table requires both or neither"
+            f"dead_letter must be a name or a publisher, not {'Drop()' if policy.discards else None}: "
+            f"{facts.queue!r} has max_attempts={policy.max_attempts}, and a queue table requires both or neither"
         )
     if not facts.has_attempt:
         raise ValueError(

@@ -12,7 +12,6 @@ import attrs
 
 from actors.admin.queues import CLOSE_TIMEOUT, reaching, responding
 from actors.delivery.stored_delay_relay import relay_subscriptions
-from actors.running_subscription import warn_of_default_drop
 from actors.schedules.schedule import Schedule, tick_key
 from actors.schedules.scheduler import RunningSchedule, Scheduler, schedulers_of, warn_of_doubtful_times
 from actors.schedules.ticks import tick_queues, waiting_ticks
@@ -198,17 +197,10 @@ async def _review_ticks(queue: SchedulingPublisher, schedules: list[Schedule]) -
 
 
 def _review_policy(subscription: AnySubscription) -> None:
-    """Warn of unsafe retry settings now. The runtime reports them only once they have cost a message."""
+    """Warn if the policy allows no retry. The runtime reports that only once it has made a dead letter."""
     policy = subscription.policy
-    warn_of_default_drop(subscription)
-    if policy.max_attempts is None:
-        if policy.dead_letter is not None:
-            log.warning("the first retry is dead-lettered, because max_attempts is not set")
-        return
-    if policy.dead_letter is None:
-        log.warning("a message is deleted after its last attempt, unless the broker keeps it; set dead_letter")
-    if policy.on_error is None and policy.max_attempts > 1:
-        log.warning("exceptions are retried at once, so a short outage uses up all attempts; set on_error=Backoff()")
+    if policy.max_attempts is None and policy.dead_letter is not None:
+        log.warning("the first retry is dead-lettered, because max_attempts is not set")
 
 
 def _review_handler(subscription: AnySubscription) -> None:
@@ -221,11 +213,9 @@ def _batch_size(subscription: AnySubscription) -> int:
 
 def _retries_uncounted(subscription: AnySubscription) -> bool:
     """Return whether the settings ask for retries that use no attempt. What a handler returns cannot be known."""
-    policy = subscription.policy
-    actions = policy.on_error, policy.on_undecodable, *policy.failures.values()
     if subscription.breaker is not None:
         return True
-    return any(isinstance(each, RetryAfter) and not each.counted for each in actions)
+    return any(isinstance(each, RetryAfter) and not each.counted for each in subscription.policy.actions)
 
 
 async def _start(subscription: AnySubscription, stack: AsyncExitStack) -> bool:

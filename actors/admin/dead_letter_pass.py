@@ -77,7 +77,7 @@ class DeadLetterPass(Pass[Received[Any]]):
         if self.report.undecided:
             gaps.append(
                 f"left out {self.report.undecided} dead letters that lack the failure record or time that the filter "
-                "needs; select them by id or content, and set record_failure=True"
+                "needs; select them by id or content"
             )
         return gaps
 
@@ -134,7 +134,7 @@ class DeadLetterPass(Pass[Received[Any]]):
         if self.origins_met and kind not in self.origins_met:
             self.warn(
                 f"{self.dead.name!r} holds dead letters of other queues, and some of unknown origin, which count as "
-                f"those of {self.target.name!r}; use a filter, and set record_failure=True for every queue"
+                f"those of {self.target.name!r}; use a filter, and let every queue record its failures"
             )
         self.origins_met.add(kind)
         return kind == "foreign"

@@ -29,7 +29,7 @@ class DeadMessage:
         body: The message body.
         headers: All headers.
         key: The ordering or partition key, if any.
-        failure: What `Policy(record_failure=True)` stored, if anything.
+        failure: The failure record that was stored with it, if any.
         origin: The source that dead-lettered the message, if that was recorded.
         unreadable: Why the body or headers cannot be parsed, or None.
         failed_at: When the message became a dead letter, if the failure record, the broker or the row tells.

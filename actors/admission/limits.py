@@ -16,7 +16,7 @@ import trio
 
 from actors.admission.share import Demand, MissedTurns, Share
 from actors.reporting.recorder import LedgerRecorder
-from actors.subscription import AnySubscription, BatchSubscription, OfJob, limiting_of
+from actors.subscription import AnySubscription, BatchSubscription, limiting_of
 from actors.supervision.drain import Drain
 from links.abc import Received, log, log_fields
 from settlement.limits import Limit
@@ -193,16 +193,13 @@ class Admission:
             return
         self._reported.add(limit.name)
         name = self._subscription.name
-        remedy = "add it to limited_by= of the handler"
-        if not isinstance(self._subscription, OfJob):
-            remedy = "only a job can have limits, so declare the handler with app.handle(job, limited_by=…)"
         log.error(
             "%s: the outcome of delivery %s has slow_down= for limit %r, which the handler is not limited by. Such "
-            "messages are retried as usual, but nothing is slowed down; %s. This is logged only once",
+            "messages are retried as usual, but nothing is slowed down; declare the handler with "
+            "app.handle(job, limited_by=…). This is logged only once",
             name,
             received.delivery.id,
             limit.name,
-            remedy,
             extra=log_fields(name, received.delivery),
         )
 

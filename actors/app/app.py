@@ -192,7 +192,7 @@ class App(Generic[S]):
         on_undecodable: FailureAnswer = ...,
         dead_letter: str | Destination = ...,
         on_dead_letter: OnDeadLetter[T, S] | None = ...,
-        record_failure: bool = True,
+        record_failure: bool | None = None,
         isolate_crashes: bool = True,
         policy: Policy = ...,
         breaker: Breaker | None = None,
@@ -208,7 +208,7 @@ class App(Generic[S]):
         *,
         size: int,
         wait: Duration = 0.01,
-        isolate_failures: bool = False,
+        isolate_failures: bool = True,
         concurrency: int = 1,
         rate: float | None = None,
         limited_by: Limit | Iterable[Limit] | None = None,
@@ -219,7 +219,7 @@ class App(Generic[S]):
         on_undecodable: FailureAnswer = ...,
         dead_letter: str | Destination = ...,
         on_dead_letter: OnDeadLetter[T, S] | None = ...,
-        record_failure: bool = True,
+        record_failure: bool | None = None,
         isolate_crashes: bool = True,
         policy: Policy = ...,
         breaker: Breaker | None = None,
@@ -265,11 +265,11 @@ class App(Generic[S]):
             on_dead_letter: A function of the delivery and its `FailureRecord`, which is called before a message becomes
                 a dead letter. It runs as the handler does, and gets the value of the lifespan if it has a third
                 parameter. The default is the app's.
-            record_failure: Whether dead letters keep their cause, which includes the exception's text. The default is
-                True, wherever the queue can store it.
+            record_failure: Whether dead letters keep their cause, which includes the exception's text. By default they
+                do, wherever the queue can store it.
             isolate_crashes: Whether a message that keeps killing its worker becomes a dead letter. The default is True.
             policy: A `Policy`, as another way to pass the options that it has. Those that it leaves out keep the
-                defaults above, and only the direct `record_failure=False` turns causes off.
+                defaults above.
             breaker: A `Breaker` that stops the calls while a service that they need is down. By default there is none.
             lease: How long a delivery stays reserved without a renewal. It does not limit how long a handler runs. The
                 default is 30 seconds on a queue table. On Pub/Sub it is the ack deadline, which is 60 seconds by
@@ -284,8 +284,8 @@ class App(Generic[S]):
             size: With this option, the handler takes a list of up to this many deliveries.
             wait: How long a batch waits to fill after its first delivery. The default is 0.01 seconds.
             isolate_failures: Whether the deliveries of a failed batch are handled again one by one, so that only those
-                that fail alone use an attempt. The default is False. With this option, answer a service's rate limit by
-                returning `RetryAfter`, because raising would make one more call for every delivery.
+                that fail alone use an attempt. The default is True. Answer a service's rate limit by returning
+                `RetryAfter`, because raising would make one more call for every delivery.
 
         Returns:
             The decorator.

@@ -1,4 +1,4 @@
-"""Turns what an application has declared into subscriptions and schedules, with safe defaults and no I/O."""
+"""Turns what an application has declared into subscriptions and schedules, without I/O."""
 
 from __future__ import annotations
 
@@ -15,17 +15,16 @@ from actors.app.placement import Placement, check_options
 from actors.app.signatures import HandlerOptions
 from actors.calling.app_functions import Loop, scheduled_on_asyncio
 from actors.schedules.schedule import Schedule
-from actors.subscription import NO_LIMITS, AnySubscription, BatchSubscription, Limiting, OfJob, Subscription
+from actors.subscription import NO_LIMITS, AnySubscription, BatchSubscription, Limiting, Subscription
 from links.abc import DEFAULT_LIMITS, Broker, LimitStore, SchedulingPublisher
 from links.job import Job, set_roles
 from links.runtime import resources_of, with_resources
-from settlement.backoff import Backoff
 from settlement.limits import Limit
 from settlement.outcomes import seconds
-from settlement.policy import Policy
+from settlement.policy import Policy, options_of
 
 _MAX_ATTEMPTS: Final = 5
-_POLICY_OPTIONS: Final = tuple(field.name for field in attrs.fields(Policy))
+_POLICY_OPTIONS: Final = tuple(field.alias for field in attrs.fields(Policy))
 _REAL_WORLD: Final = ("rate", "breaker", "dead_letter")
 """The options that `App.testing` leaves out, because they would wait in real time or reach another broker."""
 _DECIDED_BY_THE_JOB: Final = {
@@ -43,14 +42,14 @@ _DECIDED_BY_THE_JOB: Final = {
 
 
 @attrs.frozen(init=False, eq=False)
-class _JobSubscription(Subscription[Any], OfJob):
+class _JobSubscription(Subscription[Any]):
     """The subscription of a job whose handler takes one delivery at a time."""
 
     limiting: Limiting = attrs.field(default=NO_LIMITS, init=False, repr=False)
 
 
 @attrs.frozen(init=False, eq=False)
-class _JobBatchSubscription(BatchSubscription[Any], OfJob):
+class _JobBatchSubscription(BatchSubscription[Any]):
     """The subscription of a job whose handler takes batches."""
 
     limiting: Limiting = attrs.field(default=NO_LIMITS, init=False, repr=False)
@@ -92,14 +91,9 @@ class DeclaredHandler:
         if placement.in_memory and job.options.get("ordered"):
             options["concurrency"] = 1
 
-        safe: dict[str, Any] = {
-            "max_attempts": _MAX_ATTEMPTS,
-            "on_error": Backoff(),
-            "dead_letter": queue.dead_letter,
-            "record_failure": queue.record_failure,
-        }
+        of_job: dict[str, Any] = {"max_attempts": _MAX_ATTEMPTS, "dead_letter": queue.dead_letter}
         chosen = {name: options.pop(name) for name in _POLICY_OPTIONS if name in options}
-        policy = _placed_policy(Policy(**{**safe, **chosen}), job.name, placement)
+        policy = _placed_policy(Policy(**{**of_job, **chosen}), job.name, placement)
 
         source = queue.source
         tables = DEFAULT_LIMITS if self.store is None else self.store.name
@@ -184,8 +178,7 @@ def _chosen(policy: Policy) -> dict[str, Any]:
     """Return the options of a policy that differ from those of a plain `Policy()`."""
     if not isinstance(policy, Policy):
         raise TypeError(f"policy must be a Policy, not {policy!r}")
-    default = Policy()
-    return {name: getattr(policy, name) for name in _POLICY_OPTIONS if getattr(policy, name) != getattr(default, name)}
+    return options_of(policy)
 
 
 @attrs.frozen

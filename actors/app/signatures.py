@@ -59,7 +59,7 @@ class HandlerOptions(TypedDict, total=False):
     on_error: FailureAnswer
     on_undecodable: FailureAnswer
     failures: Mapping[type[Exception], FailureAnswer]
-    record_failure: bool
+    record_failure: bool | None
     isolate_crashes: bool
 
 

@@ -39,7 +39,7 @@ from actors.cli.filters import (
 )
 from actors.cli.summary import worker_of
 from actors.cli.terminal import Terminal
-from actors.subscription import AnySubscription
+from actors.subscription import AnySubscription, records_failures
 from links.abc import Source
 
 _ACCESS = (
@@ -170,12 +170,12 @@ async def _shared_destination_warnings(
         return []
     warnings: list[str] = []
     for other in subscriptions:
-        if other is subscription or other.policy.dead_letter_name != name or other.policy.record_failure:
+        if other is subscription or other.policy.dead_letter_name != name or records_failures(other):
             continue
         if await DeadLetters(other).location() == await DeadLetters(subscription).location():
             warnings.append(
-                f"{other.name!r} has the same dead-letter destination and no record_failure=True, so its dead letters "
-                "may be selected too; use a filter"
+                f"{other.name!r} has the same dead-letter destination and stores no failure records, so its dead "
+                "letters may be selected too; use a filter"
             )
     return warnings
 

@@ -33,7 +33,7 @@ from actors.reporting.calls import CALL_REPORT, CallReport, describe, fields_of,
 from actors.reporting.json_log import named_in_log
 from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.sets import when_set_has_ended
-from actors.subscription import AnySubscription, BatchSubscription, OfJob
+from actors.subscription import AnySubscription, BatchSubscription
 from actors.supervision.drain import Drain
 from links.abc import Received, log
 from links.base.cleanup import CleanupLimit
@@ -110,8 +110,7 @@ class Caller:
     @contextmanager
     def set_up(self) -> Generator[None]:
         """Allow calls during a block, and fix the context variables with which each of them starts."""
-        if isinstance(self._subscription, OfJob):
-            THREAD_CALLS.set(self.thread_calls)
+        THREAD_CALLS.set(self.thread_calls)
         self._cleanup.apply()
         CALL_REPORT.set(self.report)
         UNINTERRUPTIBLE.set(self._other_threads)

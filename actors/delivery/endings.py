@@ -84,13 +84,15 @@ class Stage(Enum):
 
     Attributes:
         DECODING: The message could not be decoded.
-        HANDLER: The handler has raised an exception, or has returned something that is not a valid outcome.
+        HANDLER: The handler has raised an exception, or has asked for a dead letter although there is no destination.
+        RETURNING: The handler has returned something that is not an outcome.
         COMMITTING: The database has refused the handler's writes.
         WAITING: The database was unavailable, for which no message is to blame.
     """
 
     DECODING = auto()
     HANDLER = auto()
+    RETURNING = auto()
     COMMITTING = auto()
     WAITING = auto()
 

@@ -15,9 +15,13 @@ from settlement.groups import leaves
 from settlement.ledger import FinalStatus
 from settlement.outcomes import RetryAfter
 from settlement.plans import DelayIgnored
-from settlement.policy import DEFAULT_RETRY, FailFast
+from settlement.policy import FailFast
 
-_UNDECODABLE: Final = "it cannot be decoded: fix the decoder or the message, or change on_undecodable in the Policy"
+_ADVICE: Final = {
+    Stage.DECODING: "it cannot be decoded: fix the decoder or the message, or change on_undecodable in the Policy",
+    Stage.RETURNING: "make the handler return None or an outcome",
+}
+"""What to do if the runtime stops at these stages. `HandlerFailed` has the advice for the others."""
 _SPARED: Final = "the service may be down, so the message will be tried again without using an attempt"
 _BROKEN_POLICY: Final = (
     "fix the Policy function (on_error, on_undecodable or failures) that raised or returned a wrong value"
@@ -53,7 +57,6 @@ class Failures:
 
     def _count(self, error: Exception, stage: Stage, decisions: Sequence[Decision]) -> None:
         name = self._subscription.name
-        max_attempts = self._subscription.policy.max_attempts
         self._recorder.deliveries_failed(len(decisions), error)
         for decision in decisions:
             delivery = decision.received.delivery
@@ -61,10 +64,7 @@ class Failures:
                 raise HandlerFailed(name, delivery, advice=_BROKEN_POLICY) from decision.policy_error
             self._recorder.handler_raised(delivery, error, decision.outcome)
             if isinstance(decision.outcome, FailFast):
-                advice = _UNDECODABLE if stage is Stage.DECODING else None
-                raise HandlerFailed(name, delivery, advice=advice) from error
-            if decision.outcome is DEFAULT_RETRY and max_attempts is not None:
-                self._recorder.rapid_retries.failed(delivery, max_attempts)
+                raise HandlerFailed(name, delivery, advice=_ADVICE.get(stage)) from error
 
     def _log_failure(self, error: Exception, stage: Stage, decisions: Sequence[Decision]) -> None:
         name = self._subscription.name

@@ -16,7 +16,6 @@ its ledger entry. Only the methods of `InFlight` change a delivery's state:
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, KeysView, Sequence
 from typing import Any, Protocol
 
@@ -42,8 +41,7 @@ class Holder(Protocol):
 class InFlight:
     """The table of a link session's deliveries that have no final status yet, and of who has each.
 
-    `default_status` is the final status of a delivery that is never settled. `spared_from` is the first attempt that is
-    given back if the delivery is interrupted, as by a drain, or None if none is.
+    `default_status` is the final status of a delivery that is never settled.
     """
 
     def __init__(
@@ -52,14 +50,12 @@ class InFlight:
         capacity: Capacity,
         recorder: LedgerRecorder,
         default_status: FinalStatus,
-        spared_from: int | None = None,
     ) -> None:
         self.capacity = capacity
         self.default_status = default_status
         self.needs_confirmation = link.proves
         self._link = link
         self._recorder = recorder
-        self._spared_from = spared_from or math.inf
         self._states: dict[Received[Any], Holder | Settlement | None] = {}
         """The state of each delivery: None in the backlog, then its holder, then the settlement that was sent."""
         self.open: KeysView[Received[Any]] = self._states.keys()
@@ -108,7 +104,7 @@ class InFlight:
     def spare(self, deliveries: Iterable[Received[Any]]) -> None:
         """Note that these deliveries are cut short through no fault of theirs, so their attempts may be given back."""
         for received in deliveries:
-            received.interrupted = received.delivery.attempt >= self._spared_from
+            received.interrupted = True
 
     def hand_over(self, received: Received[Any], holder: Holder) -> bool:
         """Give a delivery to another holder. Return False if it has been revoked."""

@@ -72,7 +72,7 @@ from actors.delivery.worker_context import WorkerContext
 from actors.delivery.worker_pool import WorkerPool
 from actors.reporting.recorder import LOGGED_AT_ONCE
 from actors.state import Decision, SessionEnd, SessionFacts
-from actors.subscription import BatchSubscription, OfJob, in_flight_limit
+from actors.subscription import BatchSubscription, in_flight_limit
 from actors.supervision.supervisor import TRANSIENT
 from links.abc import LINK, ConnectionState, Link, Received, SettlementMode, log, log_fields
 from links.errors import LinkError
@@ -245,9 +245,7 @@ class LinkActor:
         source = self._subscription.source
         capacity = Capacity(self._limit, services.timer, source.held)
         status = FinalStatus.REFUSED if source.at_most_once else FinalStatus.UNSETTLED
-        # If a drain interrupts a delivery, a job gets any attempt back, and a plain subscription only its last.
-        spared_from = 1 if isinstance(subscription, OfJob) else subscription.policy.max_attempts
-        self._in_flight = InFlight(link, capacity, services.recorder, status, spared_from)
+        self._in_flight = InFlight(link, capacity, services.recorder, status)
         keeper = None
         if source.lease is not None:
             keeper = LeaseKeeper(

@@ -19,7 +19,7 @@ from typing import Any, Final
 from actors.delivery.endings import Decision, Ending, HandlerError, NotCommitted, Results, Stage, Undecodable
 from actors.errors import HandlerCrashed
 from actors.reporting.process import this_process
-from actors.subscription import AnySubscription, OfJob
+from actors.subscription import AnySubscription, records_failures
 from links.abc import Received, Settlement
 from settlement.circuit import Charge
 from settlement.delivery import Delivery
@@ -36,9 +36,10 @@ from settlement.outcomes import (
     is_postponement,
 )
 from settlement.plans import counted_anyway
-from settlement.policy import DEFAULT_FAIL_FAST, Answer, FailFast
+from settlement.policy import DEFAULT_FAIL_FAST, KEEP, Answer, FailFast
 
 _ACK: Final = Ack()
+_RAN_TO_ITS_END: Final = DeadLetter("the handler ran to its end, so it was not called again")
 _RETRYING: Final = (FinalStatus.RETRIED, FinalStatus.DELAYED)
 
 
@@ -50,7 +51,8 @@ class Outcomes:
         self._source = subscription.source
         self._decide = subscription.source.decide
         self._policy = subscription.policy
-        self._records_retries = isinstance(subscription, OfJob) and self._policy.record_failure
+        self._records_retries = self._policy.may_record_failure
+        self._records_dead_letters = records_failures(subscription)
 
     def make_plans(self, batch: Sequence[Received[Any]], ending: Ending) -> list[Settlement | Decision]:
         """Return what becomes of each delivery of a call, in their order. The list ends early at a `FailFast`."""
@@ -94,17 +96,14 @@ class Outcomes:
     def _of_result(self, received: Received[Any], result: Outcome | TypeError) -> Decision:
         """Take the outcome that the handler has returned, or replace it if it is invalid."""
         if isinstance(result, TypeError):
-            return self._ask(self._after_invalid_result, received, result)
+            # The handler ran to its end, so a retry would repeat finished work.
+            kept = FailFast() if self._policy.dead_letter is None else _RAN_TO_ITS_END
+            return Decision(received, kept, result, Stage.RETURNING)
         if type(result) is DeadLetter and self._policy.dead_letter is None:
             name = self._subscription.name
             error = TypeError(f"{name}: the handler returned {result}, which requires Policy(dead_letter=...)")
             return self._ask(self._policy.failed, received, error)
         return Decision(received, result, postponed=is_postponement(result))
-
-    def _after_invalid_result(self, delivery: Delivery[Any], error: Exception) -> Answer:
-        if isinstance(self._subscription, OfJob) and self._policy.dead_letter is not None:
-            return DeadLetter("the handler ran to its end, so it was not called again")
-        return self._policy.failed(delivery, error)
 
     def _ask(
         self,
@@ -147,6 +146,9 @@ class Outcomes:
         source = self._source
         delivery = decision.received.delivery
         plan = self._decide(outcome, delivery, self._policy)
+        if outcome is KEEP and plan.line not in (FinalStatus.DELAYED, FinalStatus.DEAD_LETTERED):
+            decision.outcome = FailFast()  # The source cannot delay the message, so it would return at once, for ever.
+            return decision
         if isinstance(outcome, RetryAfter) and not outcome.counted and not source.refunds:
             plan = counted_anyway(plan, "this transport cannot give an attempt back")
 
@@ -155,7 +157,7 @@ class Outcomes:
             plan = source.with_retry_cause(plan, cause)
         elif plan.line is FinalStatus.DEAD_LETTERED:
             decision.record = failure_of(delivery, outcome, decision.cause, datetime.now(UTC), **this_process())
-            if self._policy.record_failure:
+            if self._records_dead_letters:
                 plan = source.with_failure_record(plan, decision.record)
 
         slows_down = isinstance(outcome, RetryAfter) and outcome.slow_down is not None

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from actors.delivery.endings import Results
 from actors.reporting.calls import CALL_REPORT
 from actors.reporting.recorder import LedgerRecorder
-from actors.subscription import AnySubscription, BatchSubscription, OfJob
+from actors.subscription import AnySubscription, BatchSubscription
 from links.abc import log, log_fields
 from settlement.outcomes import Ack, Outcome, Retry, is_outcome, no_outcome, per_delivery
 
@@ -32,7 +32,7 @@ def _of_batch(result: object, count: int, subscription: AnySubscription, recorde
     """Turn a batch handler's result into exactly `count` results. Deliveries that it leaves out are retried."""
     if len(results := per_delivery(result, count)) == count:
         return results
-    if isinstance(subscription, OfJob) and not all(each is None or is_outcome(each) for each in results):
+    if not all(each is None or is_outcome(each) for each in results):
         return [result] * count  # It is the result of the whole batch's work, and not a short list of outcomes.
     missing = max(count - len(results), 0)
     error = TypeError(f"the handler returned {len(results)} outcome(s) for a batch of {count}")

@@ -23,7 +23,6 @@ from actors.delivery.caller import Caller
 from actors.delivery.endings import Decision
 from actors.delivery.worker_context import WorkerContext
 from actors.reporting.calls import describe, fields_of
-from actors.subscription import OfJob
 from links.abc import Received, Settlement, log
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
@@ -120,8 +119,8 @@ class Router:
                 self._capacity.free_keys([received])
         else:
             self._pre_settlement.start(settlement, conclude)
-            # A job's delayed copy goes behind the other messages, so the next call need not wait for its publish.
-            may_be_overtaken = plan.line is FinalStatus.DELAYED and isinstance(self._subscription, OfJob)
+            # A delayed copy goes behind the other messages, so the next call need not wait for its publish.
+            may_be_overtaken = plan.line is FinalStatus.DELAYED
             if self._subscription.concurrency == 1 and not may_be_overtaken:
                 self._awaited.append(self._capacity.unblocked(received))
 
@@ -182,7 +181,7 @@ class Router:
 
     async def _hold(self, received: Received[Any]) -> None:
         """Wait for room to hold a delivery during its delay. Cancellation: nothing is reserved."""
-        if not self._capacity.can_hold and isinstance(self._subscription, OfJob):
+        if not self._capacity.can_hold:
             self._recorder.hold_filled()
         await self._capacity.hold(received)
 

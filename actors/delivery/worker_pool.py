@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -26,7 +25,7 @@ from actors.delivery.services import Services
 from actors.delivery.stragglers import Detachable
 from actors.delivery.worker import SingleWorker, Worker
 from actors.delivery.worker_context import WorkerContext
-from actors.subscription import BatchSubscription, OfJob
+from actors.subscription import BatchSubscription
 from actors.supervision.drain import Drain
 from links.abc import Received, in_background
 
@@ -120,8 +119,7 @@ class WorkerPool:
         self._collector = self._new_collector(context.backlog, batch_size)
         workers = [_new_worker(context, self._collector) for _ in range(concurrency)]
         self.callers = [worker.caller for worker in workers]
-        threads = in_background(context.threads.run) if isinstance(self._subscription, OfJob) else nullcontext()
-        async with threads, trio.open_nursery() as nursery:
+        async with in_background(context.threads.run), trio.open_nursery() as nursery:
             for earlier, worker in enumerate(workers):
                 nursery.start_soon(
                     self._run_in_slot, worker, earlier, context.backlog, name=services.task_name("worker")
@@ -155,7 +153,7 @@ class WorkerPool:
         return {received: caller for caller in self.callers if caller.in_thread for received in caller.deliveries}
 
     async def until_threads_ended(self) -> None:
-        """Wait for a job's running `def` handlers, during a drain. Cancellation: only the wait is cancelled."""
+        """Wait for the handlers that run in threads, during a drain. Cancellation: only the wait is cancelled."""
         for caller in self.callers:
             await caller.thread_calls.until_ended()
 

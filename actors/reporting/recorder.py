@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any
 
 import trio
 
@@ -31,10 +31,6 @@ from settlement.outcomes import DeadLetter, Drop
 from settlement.plans import AttemptCounted, DelayBeyondLease, Notice, Plan, Unsayable
 from settlement.policy import Answer
 
-WINDOW: Final = 1.0
-"""The seconds within which a message must use up all its attempts to cause the warning."""
-MAX_TRACKED: Final = 2000
-"""The most messages whose first failure is remembered."""
 LOGGED_AT_ONCE = 10
 """The most deliveries that get a log line of their own when many fail together. The others are only counted."""
 _LOGGED_CAUSES = 5
@@ -54,45 +50,6 @@ CONSEQUENCES = {
     FinalStatus.UNKNOWN: "the result is unknown, so the message may be redelivered",
 }
 """What each status means for the message, for log lines."""
-
-
-class RapidRetries:
-    """The recent first failures of one subscription's messages."""
-
-    def __init__(self, subscription: str) -> None:
-        self._subscription = subscription
-        self._first_failed: dict[str | int, float] = {}
-        self._latest = 0.0
-        self._warned = False
-
-    def failed(self, delivery: Delivery[Any], max_attempts: int) -> None:
-        """Note an exception to which the default `on_error` applied."""
-        if self._warned:
-            return
-        now = trio.current_time()
-        first_failed = self._first_failed
-        # A message without an id is numbered per delivery, so only its body identifies it.
-        key = hash(delivery.body) if delivery.id.startswith("#") else delivery.id
-        if now - self._latest > WINDOW:
-            first_failed.clear()
-        if delivery.attempt == 1:
-            if len(first_failed) < MAX_TRACKED:
-                first_failed[key] = self._latest = now
-        elif delivery.attempt == max_attempts and key in first_failed:
-            elapsed = now - first_failed.pop(key)
-            if elapsed > WINDOW:
-                return
-            self._warned = True
-            first_failed.clear()
-            log.warning(
-                "%s: exceptions used up all %d attempts of delivery %s within a second, because retries do not wait "
-                "by default. To outlast a short outage, set on_error=Backoff() in the Policy; to retry at once "
-                "without this warning, set on_error=Retry()",
-                self._subscription,
-                max_attempts,
-                delivery.id,
-                extra=log_fields(self._subscription, delivery),
-            )
 
 
 def without_numbers(cause: object) -> str:
@@ -117,7 +74,6 @@ class LedgerRecorder:
 
         Other threads cannot look that clock up.
         """
-        self.rapid_retries = RapidRetries(subscription)
         self.degraded: dict[str, str] = {}
         """The latest error of each failing operation."""
         self.overdue: set[str] = set()
@@ -193,7 +149,7 @@ class LedgerRecorder:
         self._warned_of_hold = True
         log.warning(
             "%s: no more delayed retries can be held, so each further one occupies a handler, and other messages "
-            "wait; fix what makes them fail, or raise the limit of Hold(…) in the delays of the job's source",
+            "wait; fix what makes them fail, or raise the limit of Hold(…) in the delays of the source",
             self.subscription,
             extra=log_fields(self.subscription),
         )

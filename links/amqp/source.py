@@ -131,7 +131,6 @@ class AmqpSource(Source[bytes]):
 
         self.broker = self._broker = broker
         self.name = address.name
-        self.decodes = True  # a body such as an amqp-value map is undecodable even without a decoder
         self.at_most_once = settle is AT_MOST_ONCE
         if isinstance(delays, Copies):
             self.copies = delays.max_waiting

@@ -306,6 +306,7 @@ class MemoryLink(Link[bytes]):
                 None,
                 message.member_of,
                 message.after,
+                0 if message.failure is None else message.failure.attempts,
             )
             received = Received(delivery, message, expires)
             received.unique_key = message.unique_key

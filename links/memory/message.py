@@ -29,7 +29,7 @@ class MemoryMessage:
         count: The number of earlier deliveries.
         priority: Lower values are delivered first.
         unique_key: The unique key, while the message has one.
-        failure: Why a job of an app was last retried.
+        failure: Why it was last retried.
         member_of: The job set that it is a member of, if any.
         after: The job set that it closes, if any. A dead letter keeps this, although it has no unique key.
         is_parked: Whether it is a closing job that waits for its set. It is then delayed for an infinite time.

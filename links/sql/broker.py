@@ -712,8 +712,7 @@ class SqlBroker(Broker):
             dead_letter = table.dead_at
         else:
             dead_letter = dead_letter_group(queue.group)
-        has_headers = table.headers is not None and table.headers not in table.generated
-        return JobQueue(queue, SqlPublisher(self._database, table, queue.group), dead_letter, has_headers)
+        return JobQueue(queue, SqlPublisher(self._database, table, queue.group), dead_letter)
 
     def has_same_queues(self, other: Broker) -> bool:
         """For the runtime: return whether another broker's settings name the same tables."""

@@ -68,7 +68,7 @@ class SqlPublisher(StoringPublisher):
         self.table = table
         self.group = group
         self.name = group if group is not None else table.name
-        self.has_headers = table.headers is not None
+        self.has_headers = table.headers is not None and table.headers not in table.generated
         self.place = database.identify(table.name, group)
 
     def __repr__(self) -> str:

@@ -179,9 +179,8 @@ class SqlQueue(Source[R]):
         self.group = group
         self.name = group if group is not None else table.name
         self.table_name = table.name
-        self.has_headers = table.headers is not None
+        self.has_headers = table.headers is not None and table.headers not in table.generated
         self.set_roles = roles_in_sets(table)
-        self.decodes = table.row is not None
         self.claim_was_chosen = claim is not None
         self.lease = strategy.duration if isinstance(strategy, sql.Lease) else None
         self.settles = SettlementMode.TOGETHER if self.lease is not None else SettlementMode.ALONE

@@ -66,14 +66,9 @@ def copy_need(peer: Peer, policy: Policy, delays: Delays, *, default_delays: boo
     if capped and not counted:
         return CopyNeed.CERTAIN
     if not isinstance(delays, Hold | Native):
-        backs_off = any(isinstance(each, Backoff | RetryAfter) for each in _actions(policy))
+        backs_off = any(isinstance(each, Backoff | RetryAfter) for each in policy.actions)
         return CopyNeed.ON_DELAY if default_delays and not backs_off else CopyNeed.CERTAIN
     return CopyNeed.UNCOUNTED if capped and not peer.is_rabbitmq else None
-
-
-def _actions(policy: Policy) -> tuple[object, ...]:
-    """Return the actions that a policy takes after an exception or an undecodable message."""
-    return policy.on_error, policy.on_undecodable, *policy.failures.values()
 
 
 def held_delay_warning(longest: float, hold: Hold, *, is_chosen: bool) -> str | None:
@@ -122,9 +117,7 @@ def broker_j_warnings(policy: Policy, delays: Delays | None) -> Iterator[str]:
         )
     if policy.dead_letter is None and policy.max_attempts is not None:
         yield f"{_REQUEUES} a message that reaches max_attempts={policy.max_attempts} {_ENDLESSLY}; set dead_letter"
-    elif policy.drops_undecodable_by_default:
-        yield f"{_REQUEUES} an undecodable message {_ENDLESSLY}; set dead_letter or on_undecodable=FailFast()"
-    if any(isinstance(each, Drop) for each in _actions(policy)):
+    if any(isinstance(each, Drop) for each in policy.actions):
         yield DROP_REQUEUES
 
 

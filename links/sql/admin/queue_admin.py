@@ -169,7 +169,7 @@ class TableAdmin(Rows):
         sign = await self.call(partial(self._sign_of_sharing, target), f"cannot read {self.name!r}")
         if not sign:
             return None
-        remedy = "set record_failure=True for every queue" if self.table.headers else "give each queue its own"
+        remedy = "let every queue record its failures" if self.table.headers else "give each queue its own"
         return (
             f"{self.name!r} may be shared, because {sign}; its dead letters that have no failure record count as those "
             f"of {target.name!r}, whatever their origin; use a filter, and {remedy}"

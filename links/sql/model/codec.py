@@ -381,6 +381,7 @@ class RowReader(Generic[R]):
         count = row.attempt
         body = b""
         message: Any = body
+        last_failed = 0
 
         if row.headers is not None:
             try:
@@ -388,6 +389,8 @@ class RowReader(Generic[R]):
                 if CAUSE_HEADER in headers:
                     headers = own_headers(headers)
                     payload = self._without_cause(payload)
+                    if cause := retry_failure(row.headers):
+                        last_failed = cause.attempts
             except Exception as error:  # noqa: BLE001 -- reported with the delivery
                 unreadable = error
                 if self._keeps_unreadable:
@@ -425,7 +428,18 @@ class RowReader(Generic[R]):
         member_of = None if row.member_of is None else unique_key_text(row.member_of)
         after = unique_key if self._table.closing else None
         delivery: Delivery[R] = new_delivery(
-            body, message, headers, number, redeliveries, self._source, name_of(row.id), key, handle, member_of, after
+            body,
+            message,
+            headers,
+            number,
+            redeliveries,
+            self._source,
+            name_of(row.id),
+            key,
+            handle,
+            member_of,
+            after,
+            last_failed,
         )
         received = Received(delivery, Token(row.id, row.until, count), expires, False, kept or unreadable)
         received.unique_key = unique_key

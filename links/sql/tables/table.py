@@ -161,7 +161,7 @@ class Table(Generic[R]):
     unless the policy has an `on_undecodable`. If `dead_letter` is unset or is a publisher, the row is skipped instead.
     More than 10,000 skipped rows block a queue that uses locks, and use up attempts under a lease.
 
-    When an app's job with `record_failure` is retried under a lease, the `headers` column keeps the latest failure
+    When a policy with a `dead_letter` retries a row under a lease, the `headers` column keeps the latest failure
     under `x-retry-cause`. That is an object with `error_type`, `reason`, `attempts`, `source`, `time` and `worker`.
     Handlers do not see it, and dead letters and replays do not keep it. If the column cannot take it, the job is
     retried without it, and the worker warns once.
