@@ -32,7 +32,7 @@ class RetryLimitSupport(Enum):
     Creating a subscription with any other combination must raise `ValueError`.
 
     Attributes:
-        EITHER: Each option can be used with or without the other.
+        EITHER: `dead_letter` can be set alone, and `max_attempts` with `dead_letter=Drop()`.
         BOTH: The options must be set together or not at all.
         NONE: Neither option can be set, because the source does not count attempts.
     """

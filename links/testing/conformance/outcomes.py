@@ -148,7 +148,7 @@ async def attempts_are_counted(context: CheckContext) -> None:
     }
     recorder = Recorder(context, mixes)
     copied = context.capabilities.counts and not context.capabilities.counts_redeliveries
-    policy = Policy(max_attempts=max(9, context.capabilities.least_cap)) if copied else Policy()
+    policy = Policy(max_attempts=max(9, context.capabilities.least_cap), dead_letter=Drop()) if copied else Policy()
     async with open_runtime(context.subscription(broker, name, recorder, policy=policy)):
         await context.publish(broker, name, *mixes)
         await recorder.sees(*[body for body in mixes for _ in range(3)])
@@ -222,14 +222,14 @@ async def a_dead_letter_arrives_once(context: CheckContext) -> None:
 
 @check("K-33")
 async def half_a_cap(context: CheckContext) -> None:
-    """`max_attempts` alone removes the message at the limit, and `dead_letter` alone dead-letters the first retry.
+    """`dead_letter=Drop()` removes a message at the limit, and `dead_letter` alone dead-letters the first retry.
 
-    Unless `caps` is `EITHER`, creating a subscription with only one of them raises `ValueError` instead.
+    Unless `caps` is `EITHER`, creating a subscription with either policy raises `ValueError` instead.
     """
     name = await context.queue()
     dead = await context.queue()
     broker = context.harness.broker()
-    limit_only = Policy(max_attempts=max(2, context.capabilities.least_cap))
+    limit_only = Policy(max_attempts=max(2, context.capabilities.least_cap), dead_letter=Drop())
     dead_letter_only = Policy(dead_letter=dead)
     if context.capabilities.caps is not RetryLimitSupport.EITHER:
         for policy in (limit_only, dead_letter_only):
@@ -237,9 +237,7 @@ async def half_a_cap(context: CheckContext) -> None:
             context.refuses(make, "a ValueError if only one of the two options is set", "max_attempts", "dead_letter")
         return
     dropped = await _retry_until_removed(context, broker, name, limit_only)
-    context.equal(
-        dropped, [b"poison"] * (limit_only.max_attempts or 0) + [MARKER], "handled with only max_attempts set"
-    )
+    context.equal(dropped, [b"poison"] * (limit_only.max_attempts or 0) + [MARKER], "handled with dead_letter=Drop()")
     moved = await _retry_until_removed(context, context.harness.broker(), name, dead_letter_only)
     context.equal(moved, [b"poison", MARKER], "handled with only dead_letter set")
     await context.remains(name)
