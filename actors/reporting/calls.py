@@ -30,6 +30,11 @@ class HasDeliveries(Protocol):
         """The deliveries of the running call."""
         ...
 
+    @property
+    def in_handler(self) -> bool:
+        """Whether the handler or its middleware is running."""
+        ...
+
 
 class CallReport:
     """How a worker's current handler call has ended.
