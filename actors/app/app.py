@@ -234,10 +234,8 @@ class App(Generic[S]):
         an outcome. An `async def` runs on the app's event loop. A `def` runs in a thread, and its outcome counts even
         if it outlasts `within` or a drain. It cannot set signal handlers, because those need the main thread.
 
-        Django's connections are closed after each call in a thread or on asyncio. On trio, all async functions share
-        one Django connection, including middleware and the lifespan, and the app warns once if they use it. If one
-        function awaits inside a transaction while another needs the connection, that transaction is rolled back and
-        its code gets a `RuntimeError`. A handler that returns without ending its Django transaction fails too.
+        Django's connections are closed after each call in a thread or on asyncio. On trio, Django's ORM raises
+        `SynchronousOnlyOperation` in an async handler, in middleware and in `on_dead_letter`.
 
         Whatever the handler raises fails only its own delivery. The policy gets an exception such as `SystemExit` as
         the `__cause__` of a `RuntimeError`. A result that is not an outcome makes the message a dead letter at once.

@@ -17,7 +17,6 @@ from typing import Any, TypeVar, cast
 import trio
 
 from actors.calling.app_functions import Loop
-from actors.calling.django_guard import guarding_django
 from actors.calling.event_loops import name_remedy
 from actors.calling.unawaited import is_called_by_def_handler
 from actors.reporting.frozen_clock import warn_of_frozen_clock
@@ -87,8 +86,6 @@ class Service:
             stack.enter_context(self._while_open(self))
             if loop == "trio":
                 run = run_during_block
-                if self.runtime is not None:
-                    stack.enter_context(guarding_django())
                 for broker in self.brokers:
                     await stack.enter_async_context(keep_connected(broker, **options))
             else:

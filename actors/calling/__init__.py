@@ -5,6 +5,6 @@
   `event_loops` names the remedy if a function is on the wrong loop.
 * `middleware` wraps a handler in the application's middleware.
 * `task_context`, `raised` and `exits` keep a call's context variables, tracebacks and `SystemExit` from reaching later
-  calls. `django` and `django_guard` do the same for its database connections.
+  calls. `django` does the same for Django's connections, and `django_guard` refuses its ORM on trio.
 * `unawaited` notices a publish that a call has forgotten to await.
 """

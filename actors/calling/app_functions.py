@@ -13,7 +13,7 @@ from typing import Any, Literal, TypeAlias
 
 import trio
 
-from actors.calling.django import await_with_django, call_with_django, close_lost_connections
+from actors.calling.django import await_with_django, call_with_django
 from actors.calling.event_loops import NeverBegan, lacks_asyncio, lacks_trio, needing_asyncio, needs_asyncio
 from actors.calling.exits import raise_as_error
 from actors.calling.raised import note_raised
@@ -54,7 +54,6 @@ def _on_loop(function: AsyncFunction, loop: Loop) -> AsyncFunction:
         except BaseException as raised:
             keep_context()
             note_raised(raised)
-            close_lost_connections(raised)
             raise_as_error(raised, trio.Cancelled)
             raise
 

@@ -20,7 +20,6 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import Any, Final, TypeVar
 
-from actors.calling.django_guard import has_begun, loaded_django_db, unless_held
 from actors.calling.threads import at_end_of_thread
 from links.abc import log
 
@@ -28,6 +27,14 @@ R = TypeVar("R")
 
 _TRUST: Final = 1.0
 """For how many seconds after a health check a look at the connection's socket replaces the next one."""
+
+
+def loaded_django_db() -> Any:
+    """Return the module `django.db`, or None unless the program has imported it and configured Django."""
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    if settings is None or not settings.configured:
+        return None
+    return sys.modules.get("django.db")
 
 
 @contextmanager
@@ -190,10 +197,20 @@ def _close_unless_reusable(django_db: Any, connection: Any) -> None:
     if connection.connection is None:
         return
     with _cleaning_up():
-        if connection.autocommit and not connection.in_atomic_block and not has_begun(connection, in_doubt=False):
+        if connection.autocommit and not connection.in_atomic_block and not _has_begun(connection):
             connection.close_if_unusable_or_obsolete()
             return
     _close(django_db, connection)
+
+
+def _has_begun(connection: Any) -> bool:
+    """Return whether the driver knows of a transaction that is open on the server."""
+    driver = connection.connection
+    if connection.vendor == "postgresql":
+        return bool(driver.info.transaction_status)
+    if connection.vendor == "mysql" and hasattr(driver, "server_status"):
+        return bool(driver.server_status & 1)  # SERVER_STATUS_IN_TRANS
+    return bool(getattr(driver, "in_transaction", False))
 
 
 def _close(django_db: Any, connection: Any) -> None:
@@ -244,19 +261,3 @@ async def await_with_django(function: Callable[[], Awaitable[R]]) -> R:
                 with _cleaning_up():
                     django_db.connections.close_all()
             await asgiref.sync_to_async(close_connections)()  # noqa: ASYNC102 -- asyncio cancels only once
-
-
-def close_lost_connections(raised: BaseException) -> None:
-    """After a function on trio has raised Django's error for a lost connection, close that connection.
-
-    Django refuses its blocking ORM on an asyncio loop, but not on trio. All handlers then share the connections of
-    trio's thread, so one that still works has to stay open. So does one in another task's transaction, whose commit
-    has to fail.
-    """
-    django_db = loaded_django_db()
-    if django_db is None or not _may_be_lost(django_db, raised):
-        return
-    for connection in map(unless_held, django_db.connections.all(initialized_only=True)):
-        with _cleaning_up():
-            if connection is not None and connection.connection is not None and not connection.is_usable():
-                connection.close()

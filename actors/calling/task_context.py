@@ -7,17 +7,10 @@ compares its context after each call, and replaces it only if the call changed i
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import Any
 
 import trio
-
-AFTER_CALL: Final[ContextVar[Callable[[], Exception | None]]] = ContextVar("trio_settlement.after_call")
-"""A function that cleans up after the current handler call and its middleware, and may return an error to fail it.
-
-Setting it changes the context, so the calls that do not need it pay nothing.
-"""
 
 
 class TaskContext:

@@ -20,9 +20,10 @@ import trio
 
 from actors.admission.breaker import BreakerMember
 from actors.admission.limits import Admission
+from actors.calling.django_guard import refusing_orm
 from actors.calling.event_loops import NeverBegan, name_remedy
 from actors.calling.raised import RAISED, Raised
-from actors.calling.task_context import AFTER_CALL, TaskContext
+from actors.calling.task_context import TaskContext
 from actors.calling.threads import THREAD_CALLS, UNINTERRUPTIBLE, HandlerThreads, ThreadCalls
 from actors.delivery.endings import Ending, HandlerError
 from actors.delivery.in_flight import InFlight
@@ -201,12 +202,9 @@ class Caller:
             self._scope = scope_of_calls
 
     async def call_hook(self, function: Callable[[], Awaitable[object]]) -> None:
-        """Call another of the application's functions, and clean up after it as after a handler."""
-        try:
+        """Call another of the application's functions, which may no more use Django's ORM on trio than a handler."""
+        with refusing_orm():
             await function()
-        finally:
-            if AFTER_CALL.get(None) is not None:
-                await self._clean_up_call()  # noqa: ASYNC102 -- not a cancellation point
 
     async def restore_context(self) -> None:
         """Restore any context variables that the application's code has set. Cancellation: not raised here."""
@@ -214,16 +212,9 @@ class Caller:
             await self._context.restore()
 
     async def _clean_up_call(self) -> None:
-        """Restore the context variables that a call has set, and run its `AFTER_CALL`. Cancellation: not raised here.
-
-        The error from `AFTER_CALL` is raised unless the call is already ending with an exception.
-        """
+        """Restore the context variables that a call has set. Cancellation: not raised here."""
         keep_context()
-        after_call = AFTER_CALL.get(None)
-        error = None if after_call is None else after_call()
         await self._context.restore()
-        if error is not None and sys.exception() is None:
-            raise error
 
     def _raise_rest(self, group: BaseExceptionGroup[BaseException]) -> NoReturn:
         """Log the errors of a cancelled handler, and raise the rest of the group."""

@@ -14,7 +14,6 @@ from weakref import WeakSet
 import trio
 
 from actors.calling.asyncio_tasks import HandlerTasks
-from actors.calling.django_guard import guarding_django
 from actors.calling.event_loops import RUN_IN_ASYNCIO
 from actors.calling.exits import IN_ASYNCIO_JOB
 from actors.portal.base import POLL_INTERVAL, BasePortal, StartLimit, publish_within
@@ -152,7 +151,7 @@ class BarePortal(AsyncioPortal):
         async def run() -> None:
             RUN_IN_ASYNCIO.set(self._handler_tasks.call)
             try:
-                with scope, guarding_django():  # Middleware and handler transactions run on trio.
+                with scope:
                     async with run_during_block(runtime):
                         started.set_result(None)
                         await runtime.finished()

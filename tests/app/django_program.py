@@ -1,7 +1,7 @@
 """The scenarios of `test_django_transactions`, in a process of their own, because Django's settings are global.
 
 The argument is the URL of a database. The output has, for each scenario, the rows that were committed, the messages
-that became dead letters, the number of warnings about the ORM, and whether an error has named the remedy.
+that became dead letters, and whether Django's ORM was refused with a remedy.
 """
 
 import asyncio
@@ -9,18 +9,18 @@ import json
 import logging
 import os
 import sys
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from importlib import import_module
 from urllib.parse import urlsplit
 
 import anyio
 import trio
-import trio.testing
 
-from actors import App, Job, Schedule
+from actors import App, Job, Schedule, Subscription, open_runtime
 from links.memory import MemoryBroker
-from tests.support.waiting import PATIENCE
+from settlement import DeadLetter, Drop, Policy
+from tests.support.waiting import PATIENCE, until
 
 FIRST = Job("first", str)
 SECOND = Job("second", str)
@@ -40,11 +40,9 @@ def set_up_django():
         import_module("pymysql").install_as_MySQLdb()
     login = {"HOST": url.hostname, "PORT": url.port, "USER": url.username, "PASSWORD": url.password}
     database = {"ENGINE": f"django.db.backends.{engine}", "NAME": url.path[1:], **login}
-    aliases = {"default": database, "other": {**database}, "manual": {**database, "AUTOCOMMIT": False}}
-    settings.configure(DATABASES=aliases)
+    settings.configure(DATABASES={"default": database, "other": {**database}})
     django.setup()
     db = django.db
-    run("CREATE TABLE writes (name varchar(50))")
 
 
 def run(statement, *parameters, using="default"):
@@ -57,134 +55,14 @@ def write(name, using="default"):
     run("INSERT INTO writes VALUES (%s)", name, using=using)
 
 
-def atomic(**options):
-    return db.transaction.atomic(**options)
+def atomic():
+    return db.transaction.atomic()
 
 
 def take_rows():
     rows = sorted(name for (name,) in run("SELECT name FROM writes"))
     run("DELETE FROM writes")
     return rows
-
-
-class Meeting:
-    """Makes B run while A waits."""
-
-    def __init__(self):
-        self.a_waits = anyio.Event()
-        self.b_ended = anyio.Event()
-
-    async def wait_for_b(self):
-        self.a_waits.set()
-        await self.b_ended.wait()
-
-    async def run_b(self, function):
-        await self.a_waits.wait()
-        try:
-            function()
-        finally:
-            self.b_ended.set()
-
-
-# --- what A does around its wait
-
-
-async def commits(wait):
-    with atomic():
-        write("a")
-        await wait()
-
-
-async def fails(wait):
-    with atomic():
-        write("a")
-        await wait()
-        raise ConnectionError("the card was declined")
-
-
-async def writes_afterwards(wait):
-    with atomic():
-        await wait()
-        write("a")
-
-
-async def keeps_a_cursor(wait):
-    with atomic(), db.connection.cursor() as cursor:
-        await wait()
-        cursor.execute("INSERT INTO writes VALUES ('a')")
-
-
-async def hides_an_inner_error(wait):
-    with atomic():
-        write("a")
-        with suppress(Exception), atomic():
-            await wait()
-        with suppress(Exception), atomic(savepoint=False):
-            write("a again")
-
-
-async def turns_autocommit_off(wait):
-    db.transaction.set_autocommit(False)
-    try:
-        write("a")
-        await wait()
-        db.transaction.commit()
-    finally:
-        db.transaction.rollback()
-        db.transaction.set_autocommit(True)
-
-
-async def uses_two_databases(wait):
-    with atomic(), atomic(using="other"):
-        await wait()
-        write("a", using="other")
-
-
-async def waits_in_a_child(wait):
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(commits, wait)
-
-
-async def starts_a_child_inside(wait):
-    async def child():
-        await wait()
-        write("a")
-
-    with atomic():
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(child)
-
-
-# --- what B does meanwhile
-
-
-def autocommits():
-    write("b")
-
-
-def has_a_block():
-    with atomic(durable=True):
-        write("b")
-
-
-def rolls_a_block_back():
-    with suppress(KeyError), atomic(savepoint=False):
-        write("unwanted")
-        raise KeyError
-    write("b")
-
-
-def writes_on_commit():
-    db.transaction.on_commit(autocommits)
-
-
-def closes_old_connections():
-    db.close_old_connections()
-    write("b")
-
-
-def does_nothing():
-    pass
 
 
 async def finish(app, *messages):
@@ -201,244 +79,148 @@ def scenario(function):
     return function
 
 
-async def two_jobs(a, b, loop="trio"):
-    meeting = Meeting()
-    app = App(MemoryBroker(), loop=loop)
+async def one_job(handler, *, app=None, **options):
+    app = app or App(MemoryBroker())
+    app.handle(FIRST, max_attempts=1, **options)(handler)
+    return await finish(app, (FIRST, "a"))
 
-    @app.handle(FIRST, max_attempts=1)
-    async def first(_delivery):
-        await a(meeting.wait_for_b)
 
-    @app.handle(SECOND, max_attempts=1)
-    async def second(_delivery):
-        await meeting.run_b(b)
+def blocking(*_):
+    with atomic():
+        write("a")
 
-    return await finish(app, (FIRST, "a"), (SECOND, "b"))
+
+async def on_trio(*_):
+    write("a")
+
+
+def does_nothing(_delivery):
+    pass
 
 
 @scenario
 async def django_is_imported_by_a_running_handler():
-    async def a(wait):
-        await trio.testing.wait_all_tasks_blocked()
+    async def handler(_delivery):
         assert "django" not in sys.modules
         set_up_django()
-        await commits(wait)
-
-    return await two_jobs(a, autocommits)
-
-
-for a in (
-    commits,
-    fails,
-    writes_afterwards,
-    keeps_a_cursor,
-    hides_an_inner_error,
-    turns_autocommit_off,
-    uses_two_databases,
-    waits_in_a_child,
-    starts_a_child_inside,
-):
-    for b in (autocommits, has_a_block, rolls_a_block_back, writes_on_commit, closes_old_connections, does_nothing):
-        SCENARIOS[f"A {a.__name__}, B {b.__name__}"] = partial(two_jobs, a, b)
-
-
-@scenario
-async def b_has_an_older_cursor():
-    with db.connection.cursor() as cursor:
-        return await two_jobs(commits, lambda: cursor.execute("INSERT INTO writes VALUES ('b')"))
-
-
-@scenario
-async def b_uses_another_database():
-    return await two_jobs(writes_afterwards, lambda: run("SELECT 1", using="other"))
-
-
-@scenario
-async def the_settings_turn_autocommit_off():
-    async def a(wait):
-        write("a", using="manual")
-        await wait()
-        db.transaction.commit(using="manual")
-
-    def b():
-        write("b", using="manual")
-        db.transaction.commit(using="manual")
-
-    return await two_jobs(a, b)
-
-
-@scenario
-async def a_tries_its_transaction_again():
-    async def a(wait):
-        try:
-            await commits(wait)
-        except RuntimeError:
-            await commits(trio.lowlevel.checkpoint)
-
-    return await two_jobs(a, autocommits)
-
-
-@scenario
-async def a_is_cancelled():
-    async def a(wait):
-        with trio.CancelScope() as scope, atomic():
-            write("a")
-            await wait()
-            scope.cancel()
-            await trio.sleep_forever()
-
-    return await two_jobs(a, autocommits)
-
-
-async def one_job(a, **options):
-    """Run A and then B in the same worker."""
-    app = App(MemoryBroker())
-
-    @app.handle(FIRST, max_attempts=1, **options)
-    async def handle(given):
-        delivery = given[0] if "size" in options else given
-        await a() if delivery.message == "a" else has_a_block()
-
-    return await finish(app, (FIRST, "a"), (FIRST, "b"))
-
-
-async def forgets_to_commit():
-    db.transaction.set_autocommit(False)
-    write("a")
-
-
-async def leaves_autocommit_off():
-    await forgets_to_commit()
-    db.transaction.commit()
-
-
-SCENARIOS["concurrency_is_1"] = partial(one_job, partial(commits, trio.lowlevel.checkpoint))
-SCENARIOS["a_runs_out_of_time"] = partial(one_job, partial(commits, trio.sleep_forever), within=0.01)
-SCENARIOS["a_forgets_to_commit"] = partial(one_job, forgets_to_commit)
-SCENARIOS["a_batch_forgets_to_commit"] = partial(one_job, forgets_to_commit, size=1)
-SCENARIOS["a_leaves_autocommit_off"] = partial(one_job, leaves_autocommit_off)
-
-
-@scenario
-async def a_is_drained():
-    meeting = Meeting()
-    app = App(MemoryBroker(), grace=0)
-
-    @app.handle(FIRST, max_attempts=1)
-    async def first(_delivery):
-        with atomic():
-            write("a")
-            meeting.a_waits.set()
-            await trio.sleep_forever()
-
-    async with app.open():
-        await app.publish(FIRST, "a")
-        await meeting.run_b(autocommits)
-    assert len(app.broker.ready("first")) == 1
-    return []
-
-
-@scenario
-async def middleware_has_the_transaction():
-    meeting = Meeting()
-    app = App(MemoryBroker())
-
-    async def in_a_transaction(call_next, delivery):
-        with atomic():
-            return await call_next(delivery)
-
-    @app.handle(FIRST, max_attempts=1, middleware=[in_a_transaction])
-    async def first(_delivery):
         write("a")
-        await meeting.wait_for_b()
 
-    @app.handle(SECOND, max_attempts=1, middleware=[in_a_transaction])
-    async def second(_delivery):
-        write("b")
-        meeting.b_ended.set()
-
-    async with app.testing() as test:
-        await app.publish(FIRST, "a")
-        await meeting.a_waits.wait()
-        await app.publish(SECOND, "b")
-        await test.finished(within=PATIENCE)
-        return test.dead(FIRST) + test.dead(SECOND)
+    dead = await one_job(handler)
+    run("CREATE TABLE writes (name varchar(50))")
+    return dead
 
 
-def app_for_b(meeting, **options):
-    app = App(MemoryBroker(), **options)
-
-    @app.handle(SECOND, max_attempts=1)
-    async def second(_delivery):
-        await meeting.run_b(autocommits)
-
-    return app
+SCENARIOS["an_open_connection"] = partial(one_job, on_trio)
+SCENARIOS["a_batch"] = partial(one_job, on_trio, size=1)
+SCENARIOS["on_dead_letter"] = partial(one_job, lambda _: DeadLetter(), on_dead_letter=on_trio)
 
 
 @scenario
-async def on_dead_letter_has_the_transaction():
-    meeting = Meeting()
-    app = app_for_b(meeting)
+async def a_connection_that_is_made_later():
+    async def handler(_delivery):
+        write("a", using="other")
 
-    async def hook(_delivery, _cause):
-        await fails(meeting.wait_for_b)
-
-    app.handle(FIRST, max_attempts=1, on_dead_letter=hook)(lambda _: 1 / 0)
-    return await finish(app, (FIRST, "a"), (SECOND, "b"))
+    return await one_job(handler)
 
 
 @scenario
-async def a_schedule_has_the_transaction():
-    meeting = Meeting()
-    app = app_for_b(meeting)
-    app.add(Schedule("tick", 1, partial(fails, meeting.wait_for_b)))
-    async with app.open() as runtime:
-        await app.publish(SECOND, "b")
-        await runtime.wait_for("second", acked=1, within=PATIENCE)
-    return []
+async def an_older_cursor():
+    async def handler(_delivery):
+        cursor.execute("INSERT INTO writes VALUES ('a')")
+
+    with db.connection.cursor() as cursor:
+        return await one_job(handler)
 
 
 @scenario
-async def the_lifespan_has_the_transaction():
+async def a_child_task():
+    async def handler(_delivery):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(on_trio)
+
+    return await one_job(handler)
+
+
+async def in_a_transaction(call_next, delivery):
+    with atomic():
+        return await call_next(delivery)
+
+
+SCENARIOS["a_transaction_without_statements"] = partial(one_job, does_nothing, middleware=[in_a_transaction])
+
+
+@scenario
+async def a_subscription():
+    broker = MemoryBroker()
+    broker.fill("q", [b"a"])
+    async with open_runtime(Subscription(broker.queue("q"), on_trio, policy=Policy(on_error=Drop()))):
+        await broker.until_empty("q")
+    return ["a"]
+
+
+@scenario
+async def a_schedule():
+    ended = []
+
+    async def tick():
+        try:
+            write("a")
+        finally:
+            ended.append("a")
+
+    app = App(MemoryBroker())
+    app.add(Schedule("tick", 1, tick))
+    async with app.open():
+        await until(lambda: ended)
+    return ["a"]
+
+
+# --- what is not refused
+
+SCENARIOS["allowed_in_a_def"] = partial(one_job, blocking)
+SCENARIOS["allowed_in_the_trio_run_of_a_def"] = partial(one_job, lambda _: trio.run(on_trio))
+
+
+@scenario
+async def allowed_in_a_thread():
+    async def handler(_delivery):
+        await trio.to_thread.run_sync(blocking)
+
+    return await one_job(handler)
+
+
+@scenario
+async def allowed_in_a_lifespan():
     @asynccontextmanager
     async def lifespan():
         with atomic():
-            write("a")
-            meeting.a_waits.set()
             yield
+            write("a")
 
-    meeting = Meeting()
-    try:
-        await finish(app_for_b(meeting, lifespan=lifespan), (SECOND, "b"))
-    except RuntimeError:
-        return ["a"]
-    return []
-
-
-@contextmanager
-def like_a_test_case():
-    """Keep a transaction open around the app. `TestCase` marks its blocks, so that a durable one may be nested."""
-    block = atomic()
-    block._from_testcase = True
-    with block:
-        yield
-        assert db.connection.in_atomic_block
+    return await one_job(does_nothing, app=App(MemoryBroker(), lifespan=lifespan))
 
 
 @scenario
-async def a_test_case_surrounds_a_conflict():
-    with like_a_test_case():
-        return await two_jobs(fails, has_a_block)
+async def allowed_in_a_test_while_a_handler_runs():
+    running, written = trio.Event(), trio.Event()
+    app = App(MemoryBroker())
+
+    @app.handle(FIRST)
+    async def handler(_delivery):
+        running.set()
+        await written.wait()
+
+    async with app.testing() as test:
+        await app.publish(FIRST, "a")
+        await running.wait()
+        blocking()
+        written.set()
+    return test.dead(FIRST)
 
 
 @scenario
-async def a_test_case_surrounds_harmless_jobs():
-    async def a(wait):
-        write("a")
-        await wait()
-
-    with like_a_test_case():
-        return await two_jobs(a, has_a_block)
+async def allowed_in_a_response_to_an_error():
+    return await one_job(lambda _: 1 / 0, on_error=lambda _delivery, _error: blocking() or Drop())
 
 
 async def on_asyncio(*, unsafe):
@@ -449,37 +231,25 @@ async def on_asyncio(*, unsafe):
         return function(*arguments) if unsafe else await sync_to_async(function)(*arguments)
 
     await call(run, "SELECT 1")  # The handlers must not inherit this connection.
-    meeting = Meeting()
+    a_waits, b_ended = anyio.Event(), anyio.Event()
     app = App(MemoryBroker(), loop="asyncio")
 
     @app.handle(FIRST, max_attempts=1)
     async def first(_delivery):
         block = atomic()
         await call(block.__enter__)
-        await meeting.wait_for_b()
+        a_waits.set()
+        await b_ended.wait()
         await call(block.__exit__, ConnectionError, None, None)
         raise ConnectionError("the card was declined")
 
     @app.handle(SECOND, max_attempts=1)
     async def second(_delivery):
-        await meeting.a_waits.wait()
-        await call(autocommits)
-        meeting.b_ended.set()
+        await a_waits.wait()
+        await call(write, "b")
+        b_ended.set()
 
     return await finish(app, (FIRST, "a"), (SECOND, "b"))
-
-
-async def middleware_beside_asyncio():
-    meeting = Meeting()
-    app = App(MemoryBroker(), loop="asyncio")
-
-    async def around(_call_next, delivery):
-        await commits(meeting.wait_for_b) if delivery.message == "a" else await meeting.run_b(autocommits)
-
-    meeting.a_waits = trio.Event()
-    meeting.b_ended = trio.Event()
-    app.handle(FIRST, max_attempts=1, concurrency=2, middleware=[around])(lambda _: None)
-    return await finish(app, (FIRST, "a"), (FIRST, "b"))
 
 
 def main():
@@ -492,15 +262,15 @@ def main():
     def play(name, run_loop):
         records.clear()
         dead = run_loop()
-        warnings = sum("uses Django's ORM on trio" in each for each in records)
-        remedy = any("was rolled back, because" in each and "plain def" in each for each in records)
-        results[name] = {"rows": take_rows(), "dead": dead, "warnings": warnings, "remedy": remedy}
+        refused = any("SynchronousOnlyOperation" in each and "plain def" in each for each in records)
+        results[name] = {"rows": take_rows(), "dead": dead, "refused": refused}
 
     for name, function in SCENARIOS.items():
         play(name, partial(trio.run, function))
         assert db.connection.get_autocommit(), name
-        assert db.connection.execute_wrappers == [], name
-    play("middleware_beside_asyncio", lambda: asyncio.run(middleware_beside_asyncio()))
+        assert len(db.connection.execute_wrappers) == 1, name
+    app = App(MemoryBroker(), loop="asyncio")
+    play("beside_asyncio", lambda: asyncio.run(one_job(does_nothing, app=app, middleware=[in_a_transaction])))
     play("sync_to_async", lambda: asyncio.run(on_asyncio(unsafe=False)))
     os.environ["DJANGO_ALLOW_ASYNC_UNSAFE"] = "1"
     play("async_unsafe", lambda: asyncio.run(on_asyncio(unsafe=True)))

@@ -146,13 +146,7 @@ async def logged_queries():
         run("SELECT 2")
         lengths.append(len(connection.queries))
 
-    async def on_trio(delivery):
-        handle(delivery)
-        if delivery.message == 2:
-            connection.close()
-
     await work(handle, 3)
-    await work(on_trio, 3)
     return lengths
 
 

@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
 PROGRAM = """
 import asyncio, functools, gc, json, sys
-import django, psycopg, trio
+import django, psycopg
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.db import connection
@@ -34,17 +34,6 @@ async def asynchronous(delivery):
 def decorated(delivery):
     asyncio.run(asynchronous(delivery))
 
-async def blocks_the_loop(delivery):
-    blocking(delivery)
-
-async def on_trio():
-    app = App(MemoryBroker())
-    app.handle(job, max_attempts=1)(blocks_the_loop)
-    async with app.testing() as test:
-        await app.publish_many(job, range(8))
-        await test.finished(within=120)
-        dead["trio"] = test.dead(job)
-
 job = Job("ship", int)
 dead = {}
 
@@ -63,7 +52,6 @@ async def main(admin):
 
 with psycopg.connect(sys.argv[1], autocommit=True) as admin:
     asyncio.run(main(admin))
-trio.run(on_trio)
 print(json.dumps(dead))
 """
 
@@ -71,7 +59,7 @@ print(json.dumps(dead))
 def test_a_lost_connection_costs_only_the_job_that_met_it_and_none_is_left_open(database, tmp_path):
     done = python(tmp_path, "-c", PROGRAM, database)
     assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout) == {"def": [2], "async": [2], "decorated": [2], "trio": [2]}
+    assert json.loads(done.stdout) == {"def": [2], "async": [2], "decorated": [2]}
 
 
 def test_a_handler_thread_keeps_only_what_is_safe_for_the_next_job(database, tmp_path):
@@ -83,7 +71,7 @@ def test_a_handler_thread_keeps_only_what_is_safe_for_the_next_job(database, tmp
         "all_connections_are_lost_between_jobs": [],
         "a_job_leaves_a_transaction_open": {"dead": [], "rows": [1, 3, 5]},
         "closing_fails": [],
-        "logged_queries": [2] * 6,
+        "logged_queries": [2] * 3,
     }
 
 

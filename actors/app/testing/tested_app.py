@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from actors.app.placement import Placement, PlacementInHarness
 from actors.app.testing.finishing import Finisher
 from actors.app.testing.queues import QueuesOfTest
-from actors.calling.django_guard import loaded_django_db, unless_held
+from actors.calling.django import loaded_django_db
 from actors.runtime import Runtime, running_subscriptions
 from links.job import Job
 from settlement.delivery import NO_HEADERS
@@ -192,8 +192,8 @@ def refuse_django_transaction(placement: Placement) -> None:
     django_db = loaded_django_db()
     if django_db is None or placement.in_memory:
         return
-    for connection in map(unless_held, django_db.connections.all(initialized_only=True)):
-        if connection is not None and connection.in_atomic_block:
+    for connection in django_db.connections.all(initialized_only=True):
+        if connection.in_atomic_block:
             raise RuntimeError(
                 f"the test is inside a transaction on Django's database {connection.alias!r}, so the app would never "
                 "see its rows or jobs; use TransactionTestCase instead of TestCase, or "
