@@ -17,6 +17,7 @@ import trio
 
 from actors.admission.pauses import PauseFollower
 from actors.admission.share_keeper import StoreCheck, keepers_of
+from actors.calling.django_guard import guarding_django
 from actors.calling.event_loops import RUN_IN_ASYNCIO, needs_asyncio
 from actors.calling.middleware import with_middleware
 from actors.delivery.stored_delay_relay import StoredDelayRelay, is_optional_relay, relay_subscriptions
@@ -491,7 +492,7 @@ class Runtime:
                     f"{', '.join(self._on_asyncio)}: an in_asyncio() handler cannot run without an asyncio loop, so "
                     "nothing was received; run it in an AsyncioPortal, or with `trio-settlement run`"
                 )
-            with self._cleanup.applied():
+            with self._cleanup.applied(), guarding_django():
                 await self._run(startup, task_status.started)
             if self._gave_up is not None:
                 raise ExceptionGroup("the runtime gave up", [self._gave_up])

@@ -12,6 +12,7 @@ from typing import Final
 
 import trio
 
+from actors.calling.django_guard import refusing_orm
 from actors.calling.event_loops import name_remedy
 from actors.schedules.schedule import Schedule, doubt_about, ticks_by_name
 from actors.schedules.tick_plans import MOST_COUNTED, TickPlan, TickPlanner, aligned, ticks_between
@@ -276,7 +277,8 @@ class Caller:
         self._running.last_tick = tick, "running"
         result = "cancelled"
         try:
-            await self._function()
+            with refusing_orm():
+                await self._function()
         except Exception as error:  # noqa: BLE001 -- reported
             result = "failed"
             name_remedy(error)
