@@ -25,7 +25,7 @@ from actors import App, Job, Subscription, in_thread
 from actors.errors import HandlerFailed
 from links.memory import MemoryBroker
 from links.sql import Table, insert
-from settlement import Breaker, Drop, FailFast, Policy, RetryAfter
+from settlement import Ack, Breaker, Drop, FailFast, Policy, RetryAfter
 from settlement.groups import leaves
 from tests.support.programs import ROOT, python
 from tests.support.sql_databases import SERVERS, application_connection, dialect_of, run_script, url_of
@@ -203,9 +203,14 @@ def without_garbage_collector():
     gc.enable()
 
 
+async def forgets_errors(call_next, delivery):
+    await hides_errors(call_next, delivery)
+
+
 async def hides_errors(call_next, delivery):
     with suppress(ConnectionError):
         await call_next(delivery)
+    return Ack()
 
 
 @pytest.mark.usefixtures("without_garbage_collector")
@@ -215,6 +220,7 @@ async def hides_errors(call_next, delivery):
         pytest.param({"breaker": Breaker(on=ConnectionError, after=2, wait=300)}, 2, id="open breaker"),
         pytest.param({"on_error": RetryAfter(3600)}, 2, id="delay"),
         pytest.param({"middleware": [hides_errors]}, 2, id="middleware"),
+        pytest.param({"middleware": [forgets_errors], "max_attempts": 1}, 2, id="middleware without return"),
         pytest.param({"size": 2, "wait": UNTIL_FULL, "isolate_failures": True, "max_attempts": 1}, 3, id="split batch"),
     ],
 )

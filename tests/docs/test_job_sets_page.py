@@ -17,7 +17,7 @@ from actors import App, Job
 from actors.admin import Filter, SetProgress
 from links.errors import PublishNotAccepted
 from links.sql import InboxTable, insert, transaction
-from settlement import DeadLetter, Drop, Retry, RetryAfter
+from settlement import Ack, DeadLetter, Drop, Retry, RetryAfter
 from tests.docs.processes import succeed
 from tests.docs.recipe_workers import DIE_ONCE, edited
 from tests.support.manual_pages import Page, statements
@@ -152,6 +152,7 @@ async def test_the_second_run_of_a_def_handler_that_opens_a_set(tables, is_guard
             await call_next(delivery)
         except PublishNotAccepted as error:
             raised.append(type(error))
+        return Ack()
 
     app = App(tables.broker())
     app.add(RESIZE, ZIP_ALBUM)

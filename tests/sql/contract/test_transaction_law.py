@@ -162,6 +162,11 @@ class Player:
                         await connection.execute("INSERT INTO once VALUES (1), (1)")
 
         await run(call.body)
+        outcome = self.returned(call, argument, result)
+        # In the model None acknowledges, but from middleware it would pass on how the last call has ended.
+        return Ack() if outcome is None and call_next is not None else outcome
+
+    def returned(self, call: law.Call, argument: Any, result: Any) -> Any:
         if call.returns == "result":
             return result
         if call.returns == "drops acked":

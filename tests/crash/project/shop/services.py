@@ -5,6 +5,8 @@ import os
 
 from django.db import connection
 
+from settlement import Ack
+
 
 @functools.cache
 def prefix():
@@ -27,7 +29,7 @@ def record(order):
 async def unless_running(world, call_next, delivery):
     """Middleware that is faulty, because a crash leaves its mark."""
     if await world.is_marked("running"):
-        return None
+        return Ack()
     await world.mark("running")
     try:
         return await call_next(delivery)
