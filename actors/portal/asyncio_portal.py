@@ -6,7 +6,7 @@ import asyncio
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, ParamSpec, Self, TypeVar, cast, overload
 from weakref import WeakSet
@@ -27,10 +27,55 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
+class _Block:
+    """The `async with` block of the current task, which a failure in the portal's thread cancels.
+
+    As with `asyncio.TaskGroup`, the task that has entered the block is cancelled, at most once. If that task has ended,
+    as it has in a fixture of pytest-asyncio, nothing is cancelled.
+    """
+
+    def __init__(self) -> None:
+        self._task = cast("asyncio.Task[object]", asyncio.current_task())
+        self._earlier_requests = self._task.cancelling()
+        self._is_open = True
+        self._has_cancelled = False
+        self._has_failed = False
+
+    def fail(self) -> None:
+        """Cancel the block, unless it has ended by then. This is safe in any thread."""
+        self._has_failed = True
+        with suppress(RuntimeError):  # The loop has closed.
+            self._task.get_loop().call_soon_threadsafe(self._cancel)
+
+    def _cancel(self) -> None:
+        if self._is_open and not self._has_cancelled:
+            self._has_cancelled = self._task.cancel()
+
+    def end(self) -> None:
+        """Take back the cancellation, and make none from now on, so that the clean-up is not interrupted."""
+        if self._is_open and self._has_cancelled:
+            self._task.uncancel()
+        self._is_open = False
+
+    def renew_other_cancellation(self) -> None:
+        """If a failure is raised in place of someone else's cancellation, have the task's next wait cancelled again.
+
+        The check is made only at that wait, because an enclosing `asyncio.timeout` may take its request back first.
+        """
+
+        def renew() -> None:
+            if self._task.cancelling() > self._earlier_requests and self._task.cancel():
+                self._task.uncancel()  # It is the same request.
+
+        if self._has_failed and self._task is asyncio.current_task():
+            self._task.get_loop().call_soon(renew)
+
+
 class AsyncioPortal(BasePortal):
     """A `Portal` for asyncio, with the same arguments and errors. Use it in an `async with` block.
 
-    Handlers run under trio unless they are wrapped in `in_asyncio` or `actors.in_thread`.
+    Handlers run under trio unless they are wrapped in `in_asyncio` or `actors.in_thread`. If the portal fails, the
+    block is cancelled and raises the error, as that of an `asyncio.TaskGroup` does.
 
     Cancellation:
         Cancelling start-up, the block or the drain cancels the runtime, which leaves deliveries in flight unsettled,
@@ -38,6 +83,7 @@ class AsyncioPortal(BasePortal):
     """
 
     _handler_tasks: HandlerTasks
+    _block: _Block
 
     async def __aenter__(self) -> Self:
         if self._thread.pid is None:
@@ -60,19 +106,33 @@ class AsyncioPortal(BasePortal):
                 raise error
         elif not self._thread.started.result():
             await self._stop()
+        self._block = _Block()
+        self._thread.stopped.add_done_callback(self._cancel_block_if_failed)
         return self
+
+    def _cancel_block_if_failed(self, _stopped: object) -> None:
+        if self._thread.failure is not None:
+            self._block.fail()
 
     async def _briefly_await_stop(self) -> None:
         with _shielded_from_anyio():
             await asyncio.wait([asyncio.wrap_future(self._thread.stopped)], timeout=self._stop_timeout)
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._block.end()
         try:
-            if kind is None:
-                self.drain()
-                await self.finished()  # noqa: ASYNC102 -- asyncio cancels only once
+            try:
+                if kind is None:
+                    self.drain()
+                    await self.finished()  # noqa: ASYNC102 -- asyncio cancels only once
+            finally:
+                await self._stop()  # noqa: ASYNC102 -- the same
+        except BaseException as raised:
+            kind = type(raised)
+            raise
         finally:
-            await self._stop()  # noqa: ASYNC102 -- the same
+            if kind is not asyncio.CancelledError:
+                self._block.renew_other_cancellation()
 
     async def _stop(self) -> None:
         self._thread.cancel()
@@ -143,6 +203,8 @@ class BarePortal(AsyncioPortal):
     async def running_during_block(self, runtime: Runtime) -> AsyncGenerator[None, None]:
         """Run a runtime in this portal's thread during a block. Leaving the block normally drains it.
 
+        If the runtime fails, the block is cancelled and raises the error.
+
         Cancellation: the runtime is cancelled and waited for, as it is after an exception.
         """
         started = Future[None]()
@@ -160,15 +222,22 @@ class BarePortal(AsyncioPortal):
                     log.critical("the runtime failed; unsettled messages will be redelivered", exc_info=True)
                 raise
 
+        def cancel_block_if_failed(_ended: object) -> None:
+            if not ended.cancelled() and ended.exception() is not None:
+                self._block.fail()
+
         runtime._from_asyncio = self.call  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
         ended = asyncio.wrap_future(self._submit(run))
         try:
             await asyncio.wait([ended, asyncio.wrap_future(started)], return_when=asyncio.FIRST_COMPLETED)
             if started.done():
+                ended.add_done_callback(cancel_block_if_failed)
                 yield
+                self._block.end()
                 runtime.drain()
                 await asyncio.wait([ended])
         finally:
+            self._block.end()
             self._thread.call_soon(scope.cancel)
             with _shielded_from_anyio():
                 await ended  # noqa: ASYNC102 -- asyncio cancels only once
