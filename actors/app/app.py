@@ -275,8 +275,8 @@ class App(Generic[S]):
                 no leases, and refuse this option.
             stuck_after: How long a call or a stall may last before it is reported, or None for no report. Nothing is
                 cancelled. The default is 300 seconds.
-            middleware: Async functions `(call_next, delivery)` that wrap the handler, outermost first. By default there
-                are none.
+            middleware: Async functions `(call_next, delivery)` that wrap the handler, outermost first. One that
+                returns None passes on the handler's outcome or exception. By default there are none.
             serial_by: A function that returns a delivery's key. A worker handles deliveries with equal keys one at a
                 time. By default there is none, and a batch handler cannot have one.
             size: With this option, the handler takes a list of up to this many deliveries.
@@ -686,8 +686,8 @@ class App(Generic[S]):
     ) -> AbstractAsyncContextManager[Runtime | None, Any]:
         """Run the app in the background of an `async with` block. Leaving the block normally drains it.
 
-        Under trio, a failure of the runtime cancels the block. Under asyncio it is logged, `Runtime.finished` returns,
-        and leaving the block raises it.
+        A failure of the runtime cancels the block, which then raises it. Under asyncio, that cancels the task that has
+        entered the block, as `asyncio.TaskGroup` does. If that task has ended, leaving the block still raises it.
 
         While a test has the app open on another broker, a further block joins that run and does not end it. So a web
         server's own lifespan works in a test.
