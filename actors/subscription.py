@@ -60,8 +60,8 @@ class Subscription(Generic[T]):
         within: A time limit for each handler call, or None. A call that exceeds it is cancelled, and the policy handles
             a `trio.TooSlowError`. If the call returns anyway, its outcome counts, so never swallow `trio.Cancelled`.
         rate: The most deliveries to start per second in this runtime, evenly spaced, or None for no limit.
-        middleware: Async functions `(call_next, delivery)` that wrap the handler, outermost first. Each returns an
-            outcome, usually that of `await call_next(delivery)`.
+        middleware: Async functions `(call_next, delivery)` that wrap the handler, outermost first. One that returns
+            None passes on the outcome or exception of its last `await call_next(delivery)`, and fails if it made none.
         stuck_after: How long the subscription may be unable to start a handler, with no delivery ending, before
             `Runtime.health` reports a problem. Any call that runs this long is also logged once. None turns both off.
             Nothing is cancelled; `within` does that.
@@ -170,9 +170,9 @@ class Subscription(Generic[T]):
 class BatchSubscription(Generic[T]):
     """A source, and a handler that is called with lists of deliveries. Creating one does no I/O.
 
-    The handler returns one outcome for the whole batch, or a sequence with one outcome per delivery. If the sequence is
-    too short, an error is logged and the remaining deliveries are retried. If the handler raises, it is called again
-    for each delivery alone; see `isolate_failures`. Undecodable messages are left out of the batch.
+    The handler returns one outcome for the whole batch, or a sequence with one outcome per delivery. If the handler
+    raises, or the sequence has the wrong length, it is called again for each delivery alone; see `isolate_failures`.
+    Undecodable messages are left out of the batch.
 
     Raises:
         TypeError: As for `Subscription`.

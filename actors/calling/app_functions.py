@@ -17,7 +17,7 @@ from actors.calling.django import await_with_django, call_with_django
 from actors.calling.event_loops import NeverBegan, lacks_asyncio, lacks_trio, needing_asyncio, needs_asyncio
 from actors.calling.exits import raise_as_error
 from actors.calling.raised import note_raised
-from actors.calling.threads import THREAD_CALLS, call_in_own_thread
+from actors.calling.threads import call_for_handler, call_in_own_thread
 from actors.calling.unawaited import call_checking_awaits
 from actors.reporting.calls import keep_context
 from actors.subscription import is_async
@@ -117,10 +117,7 @@ class _PlainFunction:
 
     async def _call_in_thread(self, arguments: tuple[object, ...]) -> tuple[object, Context]:
         call = partial(self._call_blocking, arguments)
-        thread_calls = THREAD_CALLS.get()
-        if self._is_handler and thread_calls is not None:
-            return await thread_calls.run(call)
-        return await call_in_own_thread(call)
+        return await (call_for_handler if self._is_handler else call_in_own_thread)(call)
 
     def _call_blocking(self, arguments: tuple[object, ...]) -> tuple[object, Context]:
         call = partial(self._function, *arguments)

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from functools import wraps
+from functools import partial, wraps
 from typing import TypeVar
 
-import trio
-
 from actors.calling.raised import note_raised
-from actors.calling.threads import uninterruptible
+from actors.calling.threads import call_for_handler
 from actors.reporting.calls import keep_context
 from links.runtime import trio_function
 from settlement.callables import sync_call_problem
@@ -36,15 +34,14 @@ def in_thread(handler: Callable[[D], R]) -> Callable[[D], Awaitable[R]]:
 
     Cancellation:
         A thread cannot be interrupted, so the call continues until it returns or calls
-        `trio.from_thread.check_cancelled`. If it returns after `within` has passed, its outcome counts. After any other
-        cancellation, the outcome is ignored and the message is redelivered.
+        `trio.from_thread.check_cancelled`. If it returns after `within` or a drain's grace period has passed, its
+        outcome counts, as long as the delivery is still this worker's. Otherwise the message is redelivered.
     """
     if not callable(handler):
         raise TypeError(f"in_thread() needs a synchronous function of one argument, not {handler!r}")
     if problem := sync_call_problem(handler, "delivery"):
         raise TypeError(f"in_thread() needs a synchronous function of one argument, but {problem}")
 
-    @wraps(handler, updated=())  # trio names the thread after this function.
     def call(delivery: D) -> R:
         try:
             return handler(delivery)
@@ -57,7 +54,6 @@ def in_thread(handler: Callable[[D], R]) -> Callable[[D], Awaitable[R]]:
     @trio_function
     @wraps(handler, updated=())
     async def threaded(delivery: D) -> R:
-        with uninterruptible():
-            return await trio.to_thread.run_sync(call, delivery, limiter=trio.CapacityLimiter(1))
+        return await call_for_handler(partial(call, delivery))
 
     return threaded

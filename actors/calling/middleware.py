@@ -149,8 +149,9 @@ async def _call_for_batch(middleware: Middleware, handler: AnyHandler, batch: An
     result = await middleware(call_next, batch)
     if not undone:
         return result
-    # The padding retries the deliveries for which the middleware has returned no outcome.
-    outcomes = [*per_delivery(result, len(given)), *[Retry()] * len(given)]
+    outcomes = per_delivery(result, len(given))
+    if len(outcomes) != len(given):
+        return result  # The runtime fails such a call.
     return [UNDONE if n in undone else outcomes[n] for n in range(len(given))]
 
 

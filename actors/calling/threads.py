@@ -1,4 +1,4 @@
-"""Runs the `def` handlers of one link session in threads, and waits for them when they cannot be cancelled.
+"""Runs the blocking handlers of one link session in threads, and waits for them when they cannot be cancelled.
 
 `trio.to_thread.run_sync` wakes a thread for each call, and then wakes trio for each result. For a quick handler, that
 costs more than the rest of the delivery. The threads of `HandlerThreads` share one queue, so a thread that holds the
@@ -12,7 +12,7 @@ Each thread is one long call of `trio.to_thread.run_sync`, so handlers can use `
 that long call is cancelled. This cannot be undone, so the thread takes no further calls. What a handler runs with
 `trio.from_thread.run` is cancelled in the same way, but does not see the deadline of `within` in advance.
 
-`ThreadCalls` lets the outcome of a job's thread count although it outlasts its lease, or a drain's grace period. A
+`ThreadCalls` lets the outcome of a thread count although it outlasts its lease, or a drain's grace period. A
 thread cannot be interrupted, so the drain has to wait for it in any case. If the worker were cancelled meanwhile, it
 would discard the thread's outcome, and finished work would be repeated. So the end of the grace period cancels only the
 wait for the thread, and the thread decides what follows:
@@ -28,8 +28,8 @@ from __future__ import annotations
 
 import enum
 import threading
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+import weakref
+from collections.abc import Callable
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -63,8 +63,8 @@ def at_end_of_thread(clean_up: Callable[[], None]) -> bool:
 
 
 async def call_in_own_thread(function: Callable[[], R]) -> R:
-    """Call a blocking function of a job in a thread. Cancellation: as for `trio.to_thread.run_sync`."""
-    # The job's concurrency limits these threads, so they must not use up trio's default limiter.
+    """Call a blocking function in a thread. Cancellation: as for `trio.to_thread.run_sync`."""
+    # The subscription's concurrency limits these threads, so they must not use up trio's default limiter.
     limiter = trio.CapacityLimiter(1)
     return await trio.to_thread.run_sync(function, limiter=limiter, thread_name=trio.lowlevel.current_task().name)
 
@@ -257,6 +257,21 @@ class ThreadCalls:
         """
         self._scopes: set[trio.CancelScope] = set()
         self._waiters = trio.lowlevel.ParkingLot()
+        self._worker: Callable[[], trio.lowlevel.Task | None] = lambda: None
+        """A weak reference to the worker's task, whose context refers to this object."""
+
+    def start_serving(self) -> None:
+        """Make the current task the worker."""
+        self._worker = weakref.ref(trio.lowlevel.current_task())
+        THREAD_CALLS.set(self)
+
+    def serves_current_task(self) -> bool:
+        """Return whether the worker waits for the current task. One that a handler starts elsewhere can outlive it."""
+        worker = self._worker()
+        task = trio.lowlevel.current_task()
+        while task is not worker and task.parent_nursery is not None:
+            task = task.parent_nursery.parent_task
+        return task is worker
 
     @property
     def running(self) -> bool:
@@ -296,18 +311,12 @@ class ThreadCalls:
 
 
 THREAD_CALLS: Final[ContextVar[ThreadCalls | None]] = ContextVar("trio_settlement.thread_calls", default=None)
-"""In the handler of a job, the thread calls of its worker."""
-
-UNINTERRUPTIBLE: Final[ContextVar[list[None]]] = ContextVar("trio_settlement.uninterruptible")
-"""In any handler, a list with an item for each thread that its worker waits for without `ThreadCalls`."""
+"""In a handler, the thread calls of its worker."""
 
 
-@contextmanager
-def uninterruptible() -> Generator[None]:
-    """Tell the current worker, if any, that its call is in a thread during this block, so that its reports are true."""
-    threads = UNINTERRUPTIBLE.get([])
-    threads.append(None)
-    try:
-        yield
-    finally:
-        threads.pop()
+async def call_for_handler(function: Callable[[], R]) -> R:
+    """Call a blocking handler in a thread, so that its outcome counts. Cancellation: deferred until it ends."""
+    thread_calls = THREAD_CALLS.get()
+    if thread_calls is not None and thread_calls.serves_current_task():
+        return await thread_calls.run(function)
+    return await call_in_own_thread(function)

@@ -24,7 +24,7 @@ from actors.calling.django_guard import refusing_orm
 from actors.calling.event_loops import NeverBegan, name_remedy
 from actors.calling.raised import RAISED, Raised
 from actors.calling.task_context import TaskContext
-from actors.calling.threads import THREAD_CALLS, UNINTERRUPTIBLE, HandlerThreads, ThreadCalls
+from actors.calling.threads import THREAD_CALLS, HandlerThreads, ThreadCalls
 from actors.delivery.endings import Ending, HandlerError
 from actors.delivery.in_flight import InFlight
 from actors.delivery.lease_keeper import margin
@@ -93,13 +93,12 @@ class Caller:
         """The breaker's decision on each delivery of the latest call, if that raised an exception that it matches."""
         self._cleanup = CleanupLimit()
         """Limits the library's shielded waits in the current work, such as the wait for a cancelled statement."""
-        self._other_threads: list[None] = []
         self._raised = Raised()
 
     @property
     def in_thread(self) -> bool:
         """Whether the handler is running in a thread, which cancellation cannot interrupt."""
-        return self.thread_calls.running or bool(self._other_threads)
+        return self.thread_calls.running
 
     def isolates(self, batch: Sequence[Received[Any]]) -> bool:
         """Return whether an exception has the handler called again for each of these deliveries."""
@@ -111,12 +110,11 @@ class Caller:
     @contextmanager
     def set_up(self) -> Generator[None]:
         """Allow calls during a block, and fix the context variables with which each of them starts."""
-        THREAD_CALLS.set(self.thread_calls)
+        self.thread_calls.start_serving()
         self._cleanup.apply()
         CALL_REPORT.set(self.report)
-        UNINTERRUPTIBLE.set(self._other_threads)
         RAISED.set(self._raised)
-        self._context = TaskContext(CALL_REPORT, THREAD_CALLS, UNINTERRUPTIBLE, RAISED, PROBLEMS)
+        self._context = TaskContext(CALL_REPORT, THREAD_CALLS, RAISED, PROBLEMS)
         self._handler = self._in_layers()
         try:
             yield
@@ -166,7 +164,7 @@ class Caller:
             return failure
         if result is None or (type(result) is Ack and result is not SKIPPED):
             return None
-        return results_of(result, len(batch), self._subscription, self._recorder)
+        return results_of(result, len(batch), self._subscription)
 
     def take_cancelled(self) -> Sequence[Received[Any]]:
         """Return the deliveries of the call that was cancelled, and stop holding them."""
@@ -314,7 +312,7 @@ class Caller:
     def lapse(self, received: Received[Any]) -> Sequence[Received[Any]]:
         """Stop the current work if this delivery, whose lease has run out, is part of it.
 
-        The work's deliveries stay in flight until it has ended, and the outcome of a job's thread still counts. Return
+        The work's deliveries stay in flight until it has ended, and the outcome of a thread still counts. Return
         those that had not lapsed before.
         """
         if not self._is_current(received):

@@ -183,13 +183,17 @@ async def _call_with_batch(handler: Handler, argument: Any) -> Any:
         return result
 
     results = [*per_delivery(result, len(batch))]
+    if len(results) != len(batch):  # The runtime fails such a call.
+        for delivery in batch:
+            _undo(delivery, since, failed=True)
+        return result
     undone: set[Transaction | None] = set()
     for index, delivery in enumerate(batch):
-        if index >= len(results) or not is_ack(results[index]):
+        if not is_ack(results[index]):
             undone.add(_undo(delivery, since))
     undone.discard(None)
     if undone:
-        for index, delivery in enumerate(batch[: len(results)]):
+        for index, delivery in enumerate(batch):
             if is_ack(results[index]) and getattr(handle_of(delivery), "transaction", None) in undone:
                 results[index] = UNDONE
     return results if any(each is UNDONE for each in results) else result
