@@ -2,11 +2,11 @@
 
 The rule is that a command affects what its arguments name, and no more than it counted. A command that deletes always
 asks, unless it has `--yes`. A selection is *wide* if it has more than the arguments name, such as a whole queue without
-`--all`. That is usually a slip, so it is asked about where that is possible, and otherwise announced and delayed.
+`--all`. That is usually a slip, so it is asked about where that is possible, and otherwise refused.
 
-Whatever is asked about or announced is first counted in a dry run, which remembers each message. The change then covers
-only those. The highest id would not do as a limit: ids can be random or reused, dead letters keep their old ids, and
-a job can be replaced or change its state while the question is open.
+Whatever is asked about is first counted in a dry run, which remembers each message. The change then covers only those.
+The highest id would not do as a limit: ids can be random or reused, dead letters keep their old ids, and a job can be
+replaced or change its state while the question is open.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from functools import partial
 from typing import Final
 
 import attrs
+import click
 
 from actors.admin import DeadMessage, Filter, WaitingJob
 from actors.admin.selection import has_no_condition
@@ -25,8 +26,6 @@ from actors.cli.browsing import Action, Browsing, Operation, run_pass, time_cell
 from actors.cli.filters import Selection
 from settlement.waiting import JOB_STATES
 
-_WAIT: Final = 10
-"""The seconds for which a command waits before it changes a wide selection unasked."""
 _TIME_CONDITIONS: Final = {
     "since": "that failed since",
     "before": "that failed before",
@@ -43,12 +42,12 @@ class Consent(enum.Enum):
     Attributes:
         GIVEN: Nothing, because the command line is explicit enough.
         ASK: It asks, or is refused if there is no terminal.
-        WAIT: It warns, and leaves time for Ctrl-C.
+        REFUSE: It changes nothing, because the selection is wide and it cannot ask.
     """
 
     GIVEN = enum.auto()
     ASK = enum.auto()
-    WAIT = enum.auto()
+    REFUSE = enum.auto()
 
 
 def consent_for(browsing: Browsing, *, is_wide: bool, needs_yes: bool) -> Consent:
@@ -58,7 +57,7 @@ def consent_for(browsing: Browsing, *, is_wide: bool, needs_yes: bool) -> Consen
         return Consent.GIVEN
     if not options["yes"] and (needs_yes or (is_wide and browsing.terminal.can_ask)):
         return Consent.ASK
-    return Consent.WAIT if is_wide else Consent.GIVEN
+    return Consent.REFUSE if is_wide else Consent.GIVEN
 
 
 @attrs.frozen
@@ -126,7 +125,7 @@ def _fingerprint(message: DeadMessage | WaitingJob) -> int:
 def get_consent(
     browsing: Browsing, consent: Consent, action: Action, select: Filter, count: Count, *, why_wide: str | None
 ) -> None:
-    """Ask, or warn and wait. Exits unless the command may go on.
+    """Ask or refuse. Exits unless the command may go on.
 
     Args:
         browsing: The command's work.
@@ -138,22 +137,14 @@ def get_consent(
     """
     terminal = browsing.terminal
     messages = _describe(browsing, select, count)
-    if consent is Consent.WAIT:
-        if count.number == 0:
-            terminal.note("warning", str(why_wide))
-            return
-        terminal.note(
-            "warning",
-            f"{why_wide}. Going on to {action.verb} {messages} in {_WAIT} seconds; press Ctrl-C to change nothing",
-        )
-        terminal.wait(_WAIT)
-    elif consent is Consent.ASK:
-        # Without a terminal the command is refused even now, so that a script does not work only on an empty queue.
-        if count.number == 0 and terminal.can_ask:
-            return
-        if why_wide is not None:
-            terminal.note("warning", why_wide)
-        terminal.confirm(f"{action.question} {messages}?")
+    # A command that cannot ask is refused even if nothing is selected, or a script would work only on an empty queue.
+    if consent is Consent.REFUSE:
+        raise click.UsageError(f"refusing to {action.verb} {messages} without asking; nothing was changed: {why_wide}")
+    if consent is Consent.GIVEN or (count.number == 0 and terminal.can_ask):
+        return
+    if why_wide is not None:
+        terminal.note("warning", why_wide)
+    terminal.confirm(f"{action.question} {messages}?")
 
 
 def _describe(browsing: Browsing, select: Filter, count: Count) -> str:

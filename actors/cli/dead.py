@@ -186,7 +186,7 @@ def dead() -> None:
 
     Without a terminal, delete needs --yes. The others need it only after a warning of a side effect, such as when
     reading on a broker uses up delivery attempts. To change all dead letters, pass --all. Without that or a filter, a
-    command that does not ask warns and waits for ten seconds.
+    command asks, and is refused if it has --yes or no terminal.
     """
 
 

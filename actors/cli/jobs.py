@@ -125,7 +125,7 @@ def jobs() -> None:
     """List, show, hasten and delete the waiting jobs of queue tables.
 
     Without a terminal, delete needs --yes, and so does run-now for the whole queue. To change the whole queue, pass
-    --all. Without that or a filter, a command that does not ask warns and waits for ten seconds.
+    --all. Without that or a filter, a command asks, and is refused if it has --yes or no terminal.
     """
 
 
@@ -212,7 +212,8 @@ def run_now(terminal: Terminal, application: Application, **options: Any) -> int
     """End the delay of jobs, and put them before the backlog.
 
     They keep their attempts and priorities. In an ordered or FIFO table, they wait for their turn. For the whole queue,
-    this asks first. It also asks if it finds scheduled jobs other than by --id, --unique-key or --state scheduled.
+    this asks first. It also asks if it finds scheduled jobs other than by --id, --unique-key or --state scheduled,
+    and is refused if it then has --yes or no terminal.
 
     A closing job still waits for the members of its set.
     """

@@ -9,7 +9,6 @@ import traceback
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import UTC, datetime
-from time import sleep
 from typing import Final
 
 import click
@@ -19,7 +18,6 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from actors.admin import Report
-from actors.cli.signals import exiting_on_signals
 from actors.errors import LinkGaveUp
 from actors.reporting.json_log import json_fields, naming_calls
 from links.abc import log
@@ -115,15 +113,6 @@ class Terminal(logging.Handler):
     def can_ask(self) -> bool:
         """Whether someone can answer a question."""
         return sys.stdin is not None and sys.stdin.isatty()
-
-    def wait(self, seconds: float) -> None:
-        """Leave time for Ctrl-C or SIGTERM before a change. Either exits."""
-        try:
-            with exiting_on_signals():
-                sleep(seconds)
-        except SystemExit:
-            self.note("warning", "stopped before anything was changed")
-            raise
 
     def confirm(self, question: str) -> None:
         """Exit unless the user agrees. Without a terminal, there is nobody to ask."""

@@ -1,7 +1,8 @@
 """One law for the commands that change jobs and dead letters, on every database.
 
 A command changes exactly the rows that its arguments name, which are those of its `--dry-run`. It reports their number.
-If it asks or waits, it has first counted them, and it changes no row that a publisher has added since.
+If it asks, it has first counted them, and it changes no row that a publisher has added since. If its selection is
+wider than its arguments say and it cannot ask, it is refused.
 
 Each option has a row in `OPTIONS`, which says what its ordinary, empty and repeated forms select. The law tries each
 form alone, and seeded combinations of them. On servers, the single forms need `--long`, which also adds every pair of
@@ -296,13 +297,12 @@ class Case:
         return self.name.endswith("delete") or (self.name == "jobs run-now" and not self.has_filter)
 
     @property
-    def pause(self):
-        """How the command gets consent: "question", "wait" or None."""
-        if self.has("--dry-run") or not self.selected:
-            return None
-        if self.has_terminal and not self.has("--yes") and (self.needs_yes or self.is_wide):
-            return "question"
-        return "wait" if self.is_wide else None
+    def needs_consent(self):
+        return not self.has("--dry-run") and (self.needs_yes or self.is_wide)
+
+    @property
+    def can_ask(self):
+        return self.has_terminal and not self.has("--yes")
 
 
 class Shop:
@@ -311,7 +311,7 @@ class Shop:
     def __init__(self, site):
         self.site = site
         self.table = "orders"
-        self.pauses = []
+        self.questions = 0
         self.expected_rows = set()
 
     def stage(self, names):
@@ -332,8 +332,8 @@ class Shop:
         self.site.run(f"INSERT INTO {self.table} (id, {COLUMNS}) {twins}")
         self.expected_rows |= {row for row in self.rows(self.table) if row[0] - offset in {each.id for each in ROWS}}
 
-    def pause(self, kind):
-        self.pauses.append(kind)
+    def agree(self):
+        self.questions += 1
         self.publish_twins(1)
         return True
 
@@ -346,7 +346,7 @@ class Shop:
         staged_rows = self.rows(self.table)
         self.expected_rows = {*staged_rows}
         other_rows = self.rows(other_table)
-        self.pauses = []
+        self.questions = 0
 
         result = invoke(case.line, Keyboard() if case.has_terminal else None)
         rows = self.rows(self.table)
@@ -357,18 +357,17 @@ class Shop:
         if rows != staged_rows:
             self.restore()
 
-        if case.is_invalid or (case.needs_yes and not case.has_terminal):
+        if case.needs_consent and case.selected and not case.is_invalid:
+            assert re.search(rf" {len(case.selected)} (jobs?|dead letters?) of 'orders'", result.stderr), result.stderr
+            assert not case.is_wide or "--all" in result.stderr or "--state scheduled" in result.stderr
+        if case.is_invalid or (case.needs_consent and not case.can_ask):
             assert result.exit_code == 2, result.output
             assert not changed
             return
         assert result.exit_code in (0, 1, 4), result.output
         assert changed == (set() if case.has("--dry-run") else case.changed_ids)
         assert reported(result.stdout) == len(case.changed_ids)
-        assert self.pauses == ([case.pause] if case.pause else [])
-        if case.pause:
-            assert re.search(rf" {len(case.selected)} (jobs?|dead letters?) of 'orders'", result.stderr), result.stderr
-        if case.is_wide and case.pause:
-            assert "--all" in result.stderr or "--state scheduled" in result.stderr
+        assert self.questions == bool(case.needs_consent and case.selected)
 
 
 def reported(output):
@@ -418,7 +417,7 @@ def shop(database_name, request, tmp_path, monkeypatch):
 
     def ask(question, **_):
         click.echo(question, err=True)
-        return shop.pause("question")
+        return shop.agree()
 
     @contextmanager
     def publishing_during_the_change(_terminal, title):
@@ -426,7 +425,6 @@ def shop(database_name, request, tmp_path, monkeypatch):
         yield lambda _report: offsets and shop.publish_twins(offsets.pop())
 
     monkeypatch.setattr("click.confirm", ask)
-    monkeypatch.setattr("actors.cli.terminal.sleep", lambda _: shop.pause("wait"))
     monkeypatch.setattr(Terminal, "progress", publishing_during_the_change)
     return shop
 

@@ -12,7 +12,7 @@ import trio
 from actors.admin import DeadMessage
 from actors.cli.summary import Summary
 from settlement import FailureRecord
-from tests.support.command import call, objects, sql, started
+from tests.support.command import Keyboard, call, objects, sql, started
 from tests.support.programs import ROOT
 from tests.support.waiting import until
 
@@ -208,28 +208,20 @@ def test_a_question_gives_the_time_that_an_option_stands_for():
 
 
 @pytest.mark.parametrize(
-    ("line", "announced"),
+    ("line", "remedy"),
     [
-        (
-            "jobs delete shop:app -s orders --even-running --yes",
-            "ALL 3 jobs of 'orders' (1 scheduled, 2 retrying) in 10 s",
-        ),
-        ("jobs run-now shop:app -s orders --contains red", "2 jobs of 'orders' (1 scheduled, 1 retrying) in 10 s"),
-        ("dead delete shop:app --yes", "ALL 2 dead letters of 'orders' in 10 s"),
-        ("dead replay shop:app --limit 1", "1 dead letter of 'orders' in 10 s"),
+        ("jobs delete shop:app -s orders --even-running --yes", "--all"),
+        ("jobs run-now shop:app -s orders --yes", "--all"),
+        ("jobs run-now shop:app -s orders --contains red", "--state scheduled"),
+        ("dead delete shop:app --yes", "--all"),
+        ("dead delete shop:app -s mail --yes", "--all"),  # There are none, but a script must fail at its first run.
+        ("dead replay shop:app --limit 1", "--all"),
     ],
 )
-def test_ctrl_c_during_the_wait_changes_nothing(line, announced, monkeypatch):
-    def press_ctrl_c(seconds):
-        assert seconds == 10
-        signal.raise_signal(signal.SIGINT)
-
-    monkeypatch.setattr("actors.cli.terminal.sleep", press_ctrl_c)
+def test_a_wide_change_that_cannot_ask_is_refused(line, remedy):
     before = sql("SELECT * FROM orders") + sql("SELECT * FROM dead_orders")
-    errors = call(line, 130).stderr
-    assert announced in errors
-    assert "--all" in errors or "--state scheduled" in errors
-    assert "before anything was changed" in errors
+    assert remedy in call(line, 2).stderr
+    assert remedy in call(f"{line} --yes", 2, Keyboard(b"y\n")).stderr
     assert sql("SELECT * FROM orders") + sql("SELECT * FROM dead_orders") == before
 
 

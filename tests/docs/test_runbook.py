@@ -107,11 +107,10 @@ def test_every_section_with_commands_is_tried_here():
 
 
 @pytest.mark.parametrize("line", sorted(set(re.findall(r"(?m)^trio-settlement (.*)", RUNBOOK.text + WAITING.text))))
-def test_no_command_touches_an_unrelated_job_or_has_to_wait(line, monkeypatch):
+def test_no_command_touches_an_unrelated_job(line):
     def unrelated_rows():
         return [sql(f"SELECT * FROM {table} WHERE id > 100") for table in ("orders", "dead_orders", "reports")]  # noqa: S608
 
-    monkeypatch.setattr("actors.cli.terminal.sleep", pytest.fail)
     body = b'{"customer":421,"item":"lamp"}'
     last_week = datetime.now(UTC) - timedelta(days=7)
     failure = FailureRecord("TimeoutError", "too slow", 2, "orders", last_week).headers
