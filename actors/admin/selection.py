@@ -54,7 +54,7 @@ class DeadMessage:
 
 
 def _recording_conditions(cls: type[T]) -> type[T]:
-    """Make `Filter` store in `_given` the names of the conditions that were passed to it.
+    """Make `Filter` store in `_given` the names of the arguments that were passed to it.
 
     Their values cannot tell, because a caller's missing value is None, and so are the defaults.
     """
@@ -63,7 +63,7 @@ def _recording_conditions(cls: type[T]) -> type[T]:
     @wraps(initialize)
     def initialize_and_record(self: T, *positional: Any, **arguments: Any) -> None:
         initialize(self, *positional, **arguments)
-        object.__setattr__(self, "_given", tuple(name for name in arguments if name != "any_origin"))
+        object.__setattr__(self, "_given", tuple(arguments))
 
     cls.__init__ = initialize_and_record  # type: ignore[method-assign,assignment]  # This is the decorator's purpose.
     return cls
@@ -74,9 +74,9 @@ def _recording_conditions(cls: type[T]) -> type[T]:
 class Filter:
     """Conditions that must all hold. A message without a failure record or time fails those that need one.
 
-    `Filter()` selects everything. A condition that is None does not apply, and neither does an empty `contains` or
-    `headers`. So that a missing value cannot select a whole queue, the calls that change messages raise `ValueError`
-    for a filter that was given conditions, if none of them applies or the only one is an empty `reason`.
+    `Filter()` selects everything. So that a missing value cannot select the wrong messages, the calls that change
+    messages raise `ValueError` if a condition was passed as None or is empty, or has an empty id or header value. Leave
+    out the conditions that you do not need. The calls that only read ignore a condition that is None.
 
     Raises:
         ValueError: `ids` is not a collection of strings, a time has no zone, `state` is unknown, or `member_of`
@@ -189,21 +189,54 @@ def checked_filter(select: Filter, *, for_change: bool) -> Filter:
 
     Raises:
         TypeError: It or its `contains` has the wrong type.
-        ValueError: It is `for_change`, and selects everything although it was given conditions.
+        ValueError: It is `for_change`, and a condition that it was given has no value.
     """
     if not isinstance(select, Filter):
         raise TypeError(f"select must be a Filter, such as Filter(ids=['12']), not {select!r}")
     if not isinstance(select.contains, bytes | bytearray | memoryview):
         raise TypeError(f"contains must be bytes, such as b'lamp', not {select.contains!r}; nothing was changed")
-    given = select._given  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    if for_change and given and has_no_condition(select):
+    if for_change and (missing := missing_values(select)):
         raise ValueError(
-            f"the filter has no value for {', '.join(given)}, so it would select the whole queue; nothing was changed. "
-            "Pass a value, or pass Filter() without arguments to select everything"
+            f"the filter has no value for {', '.join(missing)}; nothing was changed. Pass a value, or leave the "
+            "condition out. Filter() without arguments selects everything"
         )
     if select.ids is None:
         return select
-    return attrs.evolve(select, ids=frozenset(select.ids))
+    return with_conditions(select, ids=frozenset(select.ids))
+
+
+def _arguments_of(select: Filter) -> dict[str, Any]:
+    """Return the arguments that were passed to a filter."""
+    return {name: getattr(select, name) for name in select._given}  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def with_conditions(select: Filter, **conditions: Any) -> Filter:
+    """Return a copy of a filter with further or other conditions.
+
+    `attrs.evolve` would pass None for each condition that was left out, so a change would refuse its copy.
+    """
+    return Filter(**(_arguments_of(select) | conditions))
+
+
+def missing_values(select: Filter) -> list[str]:
+    """Return the names of the conditions that were passed to a filter, but lack a value.
+
+    An empty collection of ids has a value: it is the result of a search that found nothing, and selects nothing.
+    """
+    missing: list[str] = []
+    for name, value in _arguments_of(select).items():
+        parts: Collection[object] = [value]
+        if name == "ids" and value is not None:
+            parts = value
+        elif name == "headers" and value:
+            parts = [*value, *value.values()]
+        if name != "any_origin" and any(map(_is_empty, parts)):
+            missing.append(name)
+    return missing
+
+
+def _is_empty(value: object) -> bool:
+    return value is None or (isinstance(value, str | bytes | bytearray | memoryview | Mapping) and not value)
 
 
 def has_members(subscription: AnySubscription) -> bool:
@@ -223,8 +256,8 @@ def check_can_be_member(select: Filter, subscription: AnySubscription) -> None:
 
 
 def has_no_condition(select: Filter) -> bool:
-    """Return whether a filter names nothing. An empty `reason` is part of every reason, so it does not count."""
-    return attrs.evolve(select, any_origin=False, reason=select.reason or None) == Filter()
+    """Return whether a filter was given no condition."""
+    return _arguments_of(select).keys() <= {"any_origin"}
 
 
 def lacks_due_time(select: Filter, message: DeadMessage | WaitingJob) -> bool:

@@ -21,7 +21,7 @@ import attrs
 import click
 
 from actors.admin import DeadMessage, Filter, WaitingJob
-from actors.admin.selection import has_no_condition
+from actors.admin.selection import has_no_condition, with_conditions
 from actors.cli.browsing import Action, Browsing, Operation, run_pass, time_cell
 from actors.cli.filters import Selection
 from settlement.waiting import JOB_STATES
@@ -94,10 +94,10 @@ def count_by_dry_run(browsing: Browsing, method: Operation, selection: Selection
     def was_counted(message: DeadMessage | WaitingJob) -> bool:
         return _fingerprint(message) in counted
 
-    rehearsal = partial(method, attrs.evolve(select, where=count), limit=selection.limit, dry_run=True)
+    rehearsal = partial(method, with_conditions(select, where=count), limit=selection.limit, dry_run=True)
     report = run_pass(browsing.terminal, "Counting", rehearsal)
     narrowed = Selection(
-        select=attrs.evolve(select, where=was_counted),
+        select=with_conditions(select, where=was_counted),
         limit=report.matched or 1,  # Identical AMQP messages have one fingerprint, so the number must hold too.
         incomplete=report.incomplete,
     )
@@ -111,7 +111,7 @@ def count_by_depth(selection: Selection, depth: int) -> Count:
     def was_there(_message: DeadMessage) -> bool:
         return next(positions) < depth
 
-    narrowed = attrs.evolve(selection, select=attrs.evolve(selection.select, where=was_there))
+    narrowed = attrs.evolve(selection, select=with_conditions(selection.select, where=was_there))
     return Count(narrowed, min(depth, selection.limit or depth))
 
 

@@ -122,7 +122,7 @@ def _open_to_read(terminal: Terminal, application: Application, options: dict[st
 
 def _change(terminal: Terminal, application: Application, options: dict[str, Any], action: Action) -> int:
     """Replay or delete the selected dead letters, once the operator has agreed. Return the exit code."""
-    selection = selection_of(options, deleting=action is _DELETE)
+    selection = selection_of(options)
     select = selection.select
     browsing, letters, has_warned = _open(terminal, application, options, "read" if options["dry_run"] else action.name)
     method = letters.delete if action is _DELETE else letters.replay

@@ -14,7 +14,7 @@ import attrs
 import click
 
 from actors.admin import Filter
-from actors.admin.selection import has_no_condition
+from actors.admin.selection import has_no_condition, missing_values
 from settlement.waiting import JOB_STATES
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -184,15 +184,17 @@ class Selection:
     incomplete: str | None = None
 
 
-def selection_of(options: Mapping[str, Any], *, deleting: bool) -> Selection:
+def selection_of(options: Mapping[str, Any]) -> Selection:
     """Build the selection of a command that changes messages."""
     select = filter_of(options)
-    # An empty class is recorded where a handler returned its outcome. The other commands may select by it, because
-    # they destroy nothing.
-    if deleting and select.error_type == "":
+    if missing := missing_values(select):
+        name = missing[0]
+        option = {"ids": "id", "headers": "header"}.get(name, name).replace("_", "-")
+        advice = "Give it a value, or leave it out"
+        if name == "error_type":  # An empty class is recorded where a handler returned its outcome.
+            advice = "To select messages whose handlers raised nothing, use --reason or their ids"
         raise click.UsageError(
-            "--error-type is empty, perhaps because a variable is not set; nothing was deleted. Give the name of an "
-            "exception class. To delete messages whose handlers raised nothing, select them by --reason or by id"
+            f"--{option} is empty, perhaps because a variable is not set; nothing was changed. {advice}"
         )
     if options["everything"] and not has_no_condition(select):
         raise click.UsageError("--all means the whole queue, so use either that or a filter; nothing was changed")
@@ -201,7 +203,7 @@ def selection_of(options: Mapping[str, Any], *, deleting: bool) -> Selection:
 
 def filter_of(options: Mapping[str, Any]) -> Filter:
     """Build the filter from a command's options."""
-    # A filter refuses to change anything if it is passed only None, so absent options are left out.
+    # A change refuses a condition that is None, so absent options are left out.
     conditions = {name: options[name] for name in _PLAIN_CONDITIONS if options.get(name) is not None}
     if options["ids"] or options["id_lists"]:
         conditions["ids"] = frozenset(options["ids"]).union(*options["id_lists"])

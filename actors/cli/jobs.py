@@ -7,12 +7,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-import attrs
 import click
 import trio
 
 from actors.admin import Filter, Jobs, JobSet, Report, SetProgress, WaitingJob
-from actors.admin.selection import has_members, has_no_condition
+from actors.admin.selection import has_members, has_no_condition, with_conditions
 from actors.cli.application import Application, inventory_of, subscriptions_of, with_application
 from actors.cli.browsing import (
     Action,
@@ -201,7 +200,7 @@ async def _scan_also_finished(queue: Jobs, visit: Callable[[WaitingJob], object]
     report = await queue.scan(visit, select, **how)
     if not report.matched:
         with suppress(ValueError):  # The queue keeps no finished jobs. The first scan has checked all else.
-            return await queue.scan(visit, attrs.evolve(select, state="finished"), **how)
+            return await queue.scan(visit, with_conditions(select, state="finished"), **how)
     return report
 
 
@@ -220,7 +219,7 @@ def run_now(terminal: Terminal, application: Application, **options: Any) -> int
     subscription = choose(subscriptions_of(application), options["name"])
     browsing = Browsing(terminal, subscription.name, _VIEW, options)
     method = Jobs(subscription).run_now
-    selection = selection_of(options, deleting=False)
+    selection = selection_of(options)
     select = selection.select
     _warn_of_schedules(terminal, _schedules_of(application, subscription), select, _TICK_RUNS_EARLY)
     action = _RUN_NOW
@@ -256,7 +255,7 @@ def delete(terminal: Terminal, application: Application, *, even_running: bool, 
     subscription = choose(subscriptions_of(application), options["name"])
     browsing = Browsing(terminal, subscription.name, _VIEW, options)
     method = partial(Jobs(subscription).delete, running=even_running)
-    selection = selection_of(options, deleting=True)
+    selection = selection_of(options)
     select = selection.select
     if select.state == "running" and not even_running:
         raise click.UsageError("running jobs are deleted only with --even-running; nothing was deleted")

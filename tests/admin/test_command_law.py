@@ -144,10 +144,10 @@ def flag(name):
     return [Form(name), refused(f"{name}="), Form(f"{name} {name}")]
 
 
-def once(name, value, selects=None, *, empty=refused):
+def once(name, value, selects=None):
     """Return the forms of an option that takes one value."""
     repeated = refused(f"{name} {value} {name} {value}1")
-    return [Form(f"{name} {value}", selects), empty(f"{name} ''"), unset(name), repeated]
+    return [Form(f"{name} {value}", selects), refused(f"{name} ''"), unset(name), repeated]
 
 
 def ids(numbers):
@@ -168,24 +168,19 @@ OPTIONS = {
     "--dry-run": flag("--dry-run"),
     "--due-before": once("--due-before", "3h", lambda row: row.hours_waited > 3),
     "--due-since": once("--due-since", "3h", lambda row: row.hours_waited < 3),
-    "--error-type": once(
-        "--error-type",
-        "OSError",
-        lambda row: row.error is OSError,
-        empty=lambda words: Form(words, lambda row: row.has_failed and row.error is None),
-    ),
+    "--error-type": once("--error-type", "OSError", lambda row: row.error is OSError),
     "--even-running": flag("--even-running"),
     "--from": once("--from", "shop:dead_orders"),
     "--header": [
         Form("--header tenant=acme", lambda row: row.tenant == "acme"),
         refused("--header ''"),
-        nothing("--header tenant="),
+        refused("--header tenant="),
         refused("--header tenant=acme --header tenant=globex"),
         nothing("--header region=eu --header tenant=acme"),
     ],
     "--id": [
         Form(ids(SOME_IDS[:1]), lambda row: row.id == SOME_IDS[0]),
-        nothing("--id ''"),
+        refused("--id ''"),
         unset("--id"),
         Form(ids(SOME_IDS), lambda row: row.id in SOME_IDS),
     ],
@@ -197,7 +192,7 @@ OPTIONS = {
         Form("--ids-from some.txt --ids-from others.txt", lambda row: row.id in SOME_IDS + OTHER_IDS),
     ],
     "--json": flag("--json"),
-    "--key": once("--key", "ada", lambda row: row.key == "ada", empty=nothing),
+    "--key": once("--key", "ada", lambda row: row.key == "ada"),
     "--limit": once("--limit", "2"),
     "--max-held": once("--max-held", "1"),
     "--member-of": once("--member-of", "album", lambda row: row.member_of == "album"),
@@ -213,7 +208,7 @@ OPTIONS = {
         refused("--state finished"),
     ],
     "--subscription": [refused("-s ''"), refused("-s mail")],  # Every command line also has `-s orders`.
-    "--unique-key": once("--unique-key", "order-7", lambda row: row.unique_key == "order-7", empty=nothing),
+    "--unique-key": once("--unique-key", "order-7", lambda row: row.unique_key == "order-7"),
     "--yes": flag("--yes"),
 }
 
@@ -262,11 +257,7 @@ class Case:
     def is_invalid(self):
         if any(form.is_refused for form in self.forms.values()) or (self.has("--all") and self.has_filter):
             return True
-        if self.name == "jobs delete" and self.has("--state running") and not self.even_running:
-            return True
-        if self.name.endswith("delete") and self.has("--error-type ''"):
-            return True
-        return self.name.startswith("jobs") and self.has("--id ''")  # A table of jobs knows the type of its ids.
+        return self.name == "jobs delete" and self.has("--state running") and not self.even_running
 
     @property
     def selected(self):
@@ -357,7 +348,7 @@ class Shop:
         if rows != staged_rows:
             self.restore()
 
-        if case.needs_consent and case.selected and not case.is_invalid:
+        if not case.is_invalid and case.needs_consent and case.selected:
             assert re.search(rf" {len(case.selected)} (jobs?|dead letters?) of 'orders'", result.stderr), result.stderr
             assert not case.is_wide or "--all" in result.stderr or "--state scheduled" in result.stderr
         if case.is_invalid or (case.needs_consent and not case.can_ask):

@@ -219,12 +219,16 @@ async def test_a_job_that_is_due_after_the_last_year_of_the_calendar_is_listed()
     assert (job.state, job.due.year) == ("scheduled", 9999)
 
 
-async def test_a_filter_whose_conditions_have_no_values_changes_nothing():
+async def test_a_filter_with_a_condition_that_has_no_value_changes_nothing():
     app = App(MemoryBroker())
     conditions = inspect.signature(Filter).parameters.keys() - {"any_origin"}
     empty = {"contains": b"", "headers": {}}
-    filters = [Filter(**{name: empty.get(name)}) for name in conditions]
-    filters += [Filter(reason=""), Filter(key=None, unique_key=None, any_origin=True), copy.copy(Filter(ids=None))]
+    missing = [(name, empty.get(name)) for name in conditions]
+    missing += [(name, "") for name in ("reason", "error_type", "key", "unique_key", "schedule")]
+    missing += [("ids", ["1", ""]), ("headers", None), ("headers", {"tenant": None}), ("headers", {"tenant": b""})]
+    others = [{}, {"any_origin": True}, {"where": bool}, {"contains": b"a"}]
+    filters = [(name, Filter(**other | {name: value})) for name, value in missing for other in others]
+    filters += [("ids", copy.copy(Filter(ids=None))), ("key", Filter(**{name: empty.get(name) for name in conditions}))]
 
     @app.handle(ORDERS)
     async def ship(_delivery):
@@ -237,11 +241,11 @@ async def test_a_filter_whose_conditions_have_no_values_changes_nothing():
         jobs = app.jobs(ORDERS)
         dead = app.dead_letters(ORDERS)
         for change in (jobs.delete, jobs.run_now, dead.delete, dead.replay):
-            for select, dry_run in itertools.product(filters, (False, True)):
-                with pytest.raises(ValueError, match=r"has no value for .* nothing was changed"):
+            for (name, select), dry_run in itertools.product(filters, (False, True)):
+                with pytest.raises(ValueError, match=rf"\b{name}\b"):
                     await change(select, dry_run=dry_run)
         assert [job.state for job in await jobs.list(Filter(key=None))] == ["scheduled"]
-        assert (await jobs.delete(Filter(key=None, state="scheduled"))).done == 1
+        assert (await jobs.delete(Filter(state="scheduled"))).done == 1
         assert (await dead.delete(Filter(any_origin=True))).done == 1
 
 
@@ -267,18 +271,17 @@ async def test_an_invalid_or_empty_filter_changes_nothing(new_broker):
     async with publishing(new_broker()) as app:
         jobs = app.jobs(ORDERS)
         await app.publish(ORDERS, "lamp")
-        for bad in ("1x", "1 OR 1=1", "", "1.0", "\0"):
+        for bad in ("1x", "1 OR 1=1", "1.0", "\0"):
             with pytest.raises(ValueError, match=r"cannot be an id .* nothing was changed"):
                 await jobs.delete(Filter(ids=["1", bad]))
-        for select in (None, Filter(contains=""), Filter(contains=None), Filter(key=0), Filter(headers={"a": None})):
+        for select in (None, Filter(contains=""), Filter(contains=None), Filter(key=0), Filter(headers={"a": "b"})):
             with pytest.raises(TypeError, match="must be"):
                 await jobs.delete(select)
         with pytest.raises(ValueError, match="one of ready"):
             Filter(state="waiting")
         with pytest.raises(ValueError, match="only waiting jobs"):
             await app.dead_letters(ORDERS).delete(Filter(unique_key="order-7"))
-        for select in (Filter(ids=[]), Filter(key=""), Filter(unique_key=""), Filter(error_type="")):
-            assert (await jobs.delete(select)).matched == 0
+        assert (await jobs.delete(Filter(ids=[]))).matched == 0
         assert await messages(jobs) == ["lamp"]
 
 
