@@ -10,7 +10,7 @@ from links.sql.model.schema import Column
 from links.sql.model.statements import Statements, all_of, null_or_past, parked
 from links.sql.tables.table import keys_take_turns
 from settlement.sql import CAUSE_HEADER
-from settlement.waiting import JOB_STATES, JobQuery
+from settlement.waiting import EARLIEST_REAL_TIME, JOB_STATES, JobQuery
 
 _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
 _INTEGER_LIMIT: Final = 2**63
@@ -117,6 +117,11 @@ class JobConditions:
                 f"{text!r} cannot be {what} in table {self._reads.table.name!r}, whose column {column.name!r} is "
                 f"{column.type}; nothing was changed. Copy it from a list of the jobs"
             ) from None
+
+
+def is_real_time(due: Column) -> tuple[str, dict[str, Any]]:
+    """Return a condition that holds for a due time that tells a row's age, and its parameters."""
+    return f"{due.ref} >= {due.bound('earliest')}", {"earliest": due.time.instant(EARLIEST_REAL_TIME)}
 
 
 def _parse(column: Column, text: str) -> Any:
