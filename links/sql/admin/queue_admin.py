@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, NoReturn, cast
+from typing import Any, NoReturn, cast
 
 from links.abc import Browser, Depth, JobBrowser, Publisher, QueueAdmin, Received, Source
 from links.sql.admin.browser import DeadRow, Rows, TableBrowser
+from links.sql.admin.job_conditions import is_real_time
 from links.sql.admin.jobs import TableJobs
 from links.sql.admin.key_use import read_keys_use
 from links.sql.model.schema import Column, TableSchema
@@ -28,9 +29,6 @@ from settlement.sql import CAUSE_HEADER, ID_HEADER, AdvisoryLock, RowLock
 from settlement.waiting import JobChange, JobQuery, no_finished_jobs
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
-
-_MAX_AGE: Final = 20 * 365 * 86400
-"""The greatest age, in seconds, to report for a ready row. An older due time, such as 0, only means "at once"."""
 
 
 class _Reads(Statements[Any]):
@@ -79,10 +77,13 @@ class TableAdmin(Rows):
         due = reads.retry_after
         leased = reads.unexpired if reads.locked_until else "1 = 0"
         columns = [f"COUNT(CASE WHEN {each} THEN 1 END)" for each in ("1 = 1", reads.claimable, leased)]
+        parameters: dict[str, Any] = {}
         if due:
-            columns += map(due.time.exact, (f"MIN(CASE WHEN {reads.claimable} THEN {due.ref} END)", due.time.now))
+            has_age, parameters = is_real_time(due)
+            oldest = f"MIN(CASE WHEN {reads.claimable} AND {has_age} THEN {due.ref} END)"
+            columns += map(due.time.exact, (oldest, due.time.now))
         query = f"SELECT {', '.join(columns)} FROM {reads.schema.sql} AS j WHERE {reads.unfinished}"
-        ((total, ready, held, *times),) = (await session.execute(query, {"group": self.group})).rows
+        ((total, ready, held, *times),) = (await session.execute(query, {"group": self.group, **parameters})).rows
         age = _age(due, *times) if due else None
         delayed = max(total - ready - held, 0)
         in_flight = held if reads.locked_until else None
@@ -258,5 +259,4 @@ def _age(column: Column, oldest: Any, now: Any) -> float | None:
     end = column.time.moment(now)
     if start is None or end is None:
         return None
-    age = (end - start).total_seconds()
-    return max(age, 0.0) if age < _MAX_AGE else None
+    return max((end - start).total_seconds(), 0.0)
