@@ -102,6 +102,9 @@ class Jobs:
         priority. In an ordered or FIFO table and in memory, they do not overtake the backlog. A key keeps its order,
         but in a FIFO table they can overtake jobs that are still delayed, as a newly published job would.
 
+        A job that overtakes others gets a due time before the year 2000, which only means "at once". `due_before` and
+        `due_since` then leave it out, and it does not count towards the age of the queue.
+
         A closing job still waits for the members of its set. A worker that finds any of them parks the job again.
 
         Args:
@@ -272,8 +275,8 @@ class _JobPass(Pass[Any]):
         gaps = [self.browser.incomplete]
         if self.report.undecided:
             gaps.append(
-                f"left out {self.report.undecided} jobs that have no due time, or that have used an attempt but have "
-                "no failure record, as after a crash; select them by state, id or content"
+                f"left out {self.report.undecided} jobs that have no due time, as after run-now, or that have used an "
+                "attempt but have no failure record, as after a crash; select them by state, id or content"
             )
         return gaps
 

@@ -332,6 +332,28 @@ async def test_run_now_overtakes_a_backlog_but_not_its_own_key(new_broker, order
     assert "".join(handled) == expected
 
 
+@pytest.mark.parametrize("hastened", [["new", "later"], ["old", "new"], ["old", "older", "new", "later"], [""]])
+async def test_run_now_makes_neither_a_job_nor_its_queue_look_older_or_younger(new_broker, hastened):
+    now = datetime.now(UTC)
+    hours = {"old": -4, "older": -5, "new": 0, "later": 1}
+    async with publishing(new_broker()) as app:
+        jobs = app.jobs(ORDERS)
+        for name, offset in hours.items():
+            await app.publish(ORDERS, name, due=now + timedelta(hours=offset))
+        for name in hastened:
+            assert (await jobs.run_now(Filter(contains=f'{name}"'.encode()))).done
+
+        in_memory = isinstance(app.broker, MemoryBroker)
+        if not in_memory:
+            age = (await depth(app.broker.queue(Table.standard("orders", unique_key=True)))).oldest_age
+            assert age == pytest.approx(5 * 3600, abs=600)
+        report = await jobs.delete(Filter(due_before=now - timedelta(hours=3)))
+        left = set(await messages(jobs))
+    assert {"new", "later"} <= left
+    assert in_memory or "older" not in left
+    assert "old" not in left or report.incomplete
+
+
 @pytest.mark.slow
 async def test_a_cancelled_deletion_reports_exactly_what_it_did(new_broker):
     reports = []

@@ -10,8 +10,9 @@ worker's claim does. So a row goes either to a worker or to the operator, and ne
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import takewhile
 from typing import Any, Final, cast
 
 import attrs
@@ -19,7 +20,7 @@ import attrs
 from links.abc import JobBrowser
 from links.errors import NotApplied
 from links.sql.admin.browser import Rows
-from links.sql.admin.job_conditions import JobConditions
+from links.sql.admin.job_conditions import JobConditions, is_real_time
 from links.sql.model.codec import RowReader, name_of, priority_number, retry_failure
 from links.sql.model.schema import Column
 from links.sql.model.session import Failure, NoRowsAffected, Session, StatementFailed
@@ -41,6 +42,10 @@ _STRETCH: Final = 10_000
 """The most rows that one statement examines."""
 _LEAST_HEAD_START: Final = timedelta(milliseconds=1)
 """The least time by which a job that must run now becomes due before the oldest ready row."""
+_EARLIEST_FRONT: Final = datetime(1990, 1, 1, tzinfo=UTC)
+"""The earliest due time before which a job is still placed. Not every column can store a much earlier one."""
+_OLDEST_KEPT: Final = 1000
+"""The most rows that keep their due times when they must run now, because they are the oldest anyway."""
 
 
 class TableJobs(JobBrowser):
@@ -65,7 +70,9 @@ class TableJobs(JobBrowser):
         self._last: Any = None
         """The highest id at the start, at which the search ends, or None if no rows remain to be examined."""
         self._front: datetime | None = None
-        """A due time that puts a row before all those that were ready at the start."""
+        """A due time that puts a row before all those that were ready at the start, and that tells no age."""
+        self._oldest: list[Any] = []
+        """The ids of the first rows that were ready at the start and had an age, beginning with the oldest."""
         self.is_exact = self._conditions.is_exact
         self.blocks_writers = queue.database.dialect.single_writer
         if reads.locked_until is None and query.state in ("ready", "running"):
@@ -85,7 +92,7 @@ class TableJobs(JobBrowser):
         if "SELECT" in await self._queue.database.dialect.catalog.hidden_from(session, reads.schema):
             self.incomplete = "row-level security hides all rows from this user; add a policy for SELECT"
         if change is JobChange.RUN_NOW:
-            self._front = await self._find_front(session)
+            self._front, self._oldest = await self._find_front(session)
         if self._is_lookup:
             self._found = await self._look_up(session)
             self.total = len(self._found)
@@ -271,36 +278,47 @@ class TableJobs(JobBrowser):
         deleted = await session.execute(reads.finish, {"ids": ids})
         _check_all_written(deleted.rowcount, ids)
 
-    async def _find_front(self, session: Session) -> datetime | None:
-        """Return a due time before that of every ready row, or None if none is ready or rows may not overtake."""
+    async def _find_front(self, session: Session) -> tuple[datetime | None, list[Any]]:
+        """Return the values of `_front` and `_oldest`. There is no front if no row is ready, or none may overtake."""
         reads = self._reads
         table = reads.table
         due = reads.retry_after
         if due is None or table.retry_after not in reads.order or table.ordered or table.fifo:
-            return None
+            return None, []
         # For MIN, MySQL and MariaDB would read every ready row.
         ready = f"FROM {reads.schema.sql} AS j WHERE {reads.claimable} AND {due.ref} IS NOT NULL"
         rows = await self._select(session, f"SELECT {due.time.exact(due.ref)} {ready} ORDER BY {due.ref} LIMIT 1")
-        if not rows:
-            return None
-        [(stored,)] = rows
-        oldest = due.time.moment(stored)
-        if oldest is None or oldest < EARLIEST_REAL_TIME:  # The column may be unable to store a time before 0.
-            return None
-        return oldest - max(timedelta(microseconds=due.time.unit), _LEAST_HEAD_START)
+        first = due.time.moment(rows[0][0]) if rows else None
+        if first is None or first < _EARLIEST_FRONT:
+            return None, []
+        # With a real time, a new job would look as old as the backlog, and be deleted by age along with that.
+        front = min(first, EARLIEST_REAL_TIME) - max(timedelta(microseconds=due.time.unit), _LEAST_HEAD_START)
+
+        has_age, parameters = is_real_time(due)
+        oldest = (
+            f"SELECT {reads.id.as_id} {ready} AND {has_age} ORDER BY {due.ref}, {reads.id.ref} LIMIT {_OLDEST_KEPT}"
+        )
+        return front, [row_id for (row_id,) in await self._select(session, oldest, **parameters)]
 
     async def _make_due(self, session: Session, ids: list[Any]) -> None:
-        """Move locked rows to the front of the queue or, where there is no such place, only end their delays."""
+        """Move locked rows to the front of the queue or, where there is no such place, only end their delays.
+
+        The oldest rows are before the rest of the backlog already. They keep their times, and so the queue its age.
+        """
         due = self._reads.retry_after
         if due is None:
             return
+        staying = ids
         if self._front is not None:
-            await self._update(session, f"{due.sql} = {due.bound('due')}", ids, due=due.time.instant(self._front))
-            return
+            staying = [*takewhile(set(ids).__contains__, self._oldest)]
+            moving = [*set(ids).difference(staying)]
+            await self._update(session, f"{due.sql} = {due.bound('due')}", moving, due=due.time.instant(self._front))
         earlier = f"CASE WHEN {self._reads.due} THEN {due.ref} ELSE {due.time.from_now('%(due)s')} END"
-        await self._update(session, f"{due.sql} = {earlier}", ids, due=due.time.offset(0.0))
+        await self._update(session, f"{due.sql} = {earlier}", staying, due=due.time.offset(0.0))
 
     async def _update(self, session: Session, assignment: str, ids: list[Any], **parameters: Any) -> None:
+        if not ids:
+            return
         statement = self._reads.update(assignment)
         updated = await session.execute(statement, {"group": self._queue.group, "ids": ids, **parameters})
         _check_all_written(updated.rowcount, ids)
