@@ -1027,6 +1027,14 @@ class JobBrowser(ABC):
         means that none was changed. Cancellation: the transaction may or may not commit.
         """
 
+    @abstractmethod
+    async def sample(self, most: int, visit: Callable[[Received[Any]], object]) -> None:
+        """Call `visit` with some jobs as a link would deliver them, each once, but leave them as they are.
+
+        The sample has the oldest and the newest jobs, and the delayed ones that are due first and last. It has up to
+        `most` of each kind, and ignores the query.
+        """
+
     def name(self, job_id: Any) -> str:
         """Convert one of the transport's ids to a `WaitingJob.id`."""
         return str(job_id)
