@@ -10,6 +10,7 @@ from typing import Final, Literal
 
 import attrs
 
+from actors.admin.backlog import decoding_problem
 from actors.admin.queues import CLOSE_TIMEOUT, reaching, responding
 from actors.delivery.stored_delay_relay import relay_subscriptions
 from actors.schedules.schedule import Schedule, tick_key
@@ -63,7 +64,8 @@ class Finding:
 
     Attributes:
         subscription: The subscription's name.
-        level: "error" if it could not start, retry or dead-letter, and "warning" for an unsafe or slow setting.
+        level: "error" if it could not start, retry, dead-letter or decode its waiting messages, and "warning" for an
+            unsafe or slow setting.
         text: The problem and its remedy.
     """
 
@@ -89,6 +91,9 @@ class ExtraCheck:
 
 async def check(*subscriptions: AnySubscription | Schedule) -> list[Finding]:
     """Connect, and validate each subscription without receiving a message or calling a handler.
+
+    In a queue table or in memory, this also decodes up to 300 waiting messages: the oldest, the newest and delayed
+    ones. They stay as they are. Tables with custom statements are not sampled, and neither are AMQP and Pub/Sub.
 
     Call this before any subscription runs: it takes all of the library's warnings, whatever the logging configuration,
     and most are issued only once. It does not disturb one that is running.
@@ -141,6 +146,8 @@ async def check_all(
                 with reporting():
                     attached = await _start(subscription, stack)
                     await _check_dead_letters(subscription, attached=attached)
+                    if problem := await decoding_problem(subscription):
+                        add("error", problem)
                 with reporting():
                     await _check_store(subscription, stack)
                 for resource in resources_of(subscription.handler):

@@ -30,6 +30,8 @@ A shorter wait may be due to a deploy of its consumer.
 def check(terminal: Terminal, application: Application, *, strict: bool) -> int:
     """Report start-up errors and unsafe settings, without consuming.
 
+    This also decodes a sample of the messages that wait in queue tables, and fails if any cannot be read.
+
     For a job without a handler, this checks that it can be published. If it has a schedule, it is pointed out, and
     counts as a warning once a message has waited for five minutes while none is being handled.
     """

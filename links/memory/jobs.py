@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Any
 
 import trio
 
-from links.abc import JobBrowser
+from links.abc import JobBrowser, Received
 from links.memory.message import MemoryMessage
 from links.memory.store import MemoryStore
+from settlement.delivery import new_delivery
 from settlement.waiting import (
     IS_CONTENDED,
     IS_GONE,
@@ -106,6 +107,28 @@ class MemoryJobs(JobBrowser):
                 after=message.after,
             )
         return jobs
+
+    async def sample(self, most: int, visit: Callable[[Received[Any]], object]) -> None:
+        """Call `visit` with the first and last messages that are due, and with the first and last delayed ones."""
+        await trio.lowlevel.checkpoint()
+        delays = self._delays()
+        due = sorted([*self._store.ready(), *self._running()], key=lambda message: message.number)
+        delayed = sorted(delays, key=delays.__getitem__)
+        for each in dict.fromkeys([*due[:most], *due[-most:], *delayed[:most], *delayed[-most:]]):
+            delivery = new_delivery(
+                each.body,
+                each.body,
+                each.headers,
+                each.attempt,
+                each.count,
+                self._store.name,
+                each.id,
+                each.key,
+                None,
+                each.member_of,
+                each.after,
+            )
+            visit(Received(delivery, each, None))
 
     async def change(
         self, change: JobChange, ids: Sequence[MemoryMessage], seen: Mapping[Any, WaitingJob], *, dry_run: bool

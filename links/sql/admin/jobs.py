@@ -9,22 +9,22 @@ worker's claim does. So a row goes either to a worker or to the operator, and ne
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from itertools import takewhile
+from itertools import product, takewhile
 from typing import Any, Final, cast
 
 import attrs
 
-from links.abc import JobBrowser
+from links.abc import JobBrowser, Received
 from links.errors import NotApplied
 from links.sql.admin.browser import Rows
 from links.sql.admin.job_conditions import JobConditions, is_real_time
 from links.sql.model.codec import RowReader, name_of, priority_number, retry_failure
 from links.sql.model.schema import Column
 from links.sql.model.session import Failure, NoRowsAffected, Session, StatementFailed
-from links.sql.model.statements import Statements, all_of
+from links.sql.model.statements import Statements, all_of, null_or_past
 from settlement.policy import Policy
 from settlement.waiting import (
     EARLIEST_REAL_TIME,
@@ -40,6 +40,8 @@ from settlement.waiting import (
 
 _STRETCH: Final = 10_000
 """The most rows that one statement examines."""
+_SAMPLED_AT_ONCE: Final = 10
+"""The most rows of a sample that are in memory at once. Their bodies may be large."""
 _LEAST_HEAD_START: Final = timedelta(milliseconds=1)
 """The least time by which a job that must run now becomes due before the oldest ready row."""
 _EARLIEST_FRONT: Final = datetime(1990, 1, 1, tzinfo=UTC)
@@ -206,6 +208,32 @@ class TableJobs(JobBrowser):
                 after=delivery.after,
             )
         return jobs
+
+    # --- sampling
+
+    async def sample(self, most: int, visit: Callable[[Received[Any]], object]) -> None:
+        queue = self._queue
+        reads = self._reads
+        doing = f"cannot read {queue.name!r}"
+        reader = RowReader(queue.table, queue.name, Policy())
+        query = f"SELECT {', '.join(reads.selected())} {self._from_ids}"
+        ids = await queue.call(partial(self._ids_at_the_ends, most), doing)
+        for start in range(0, len(ids), _SAMPLED_AT_ONCE):
+            read = partial(self._select, sql=query, ids=ids[start : start + _SAMPLED_AT_ONCE])
+            for values in await queue.call(read, doing):
+                visit(reader.read(reads.row(values), None))
+
+    async def _ids_at_the_ends(self, most: int, session: Session) -> list[Any]:
+        """Return the ids of the first and last rows by id and, because ids can be random, by due time."""
+        reads = self._reads
+        orders = [(reads.unfinished, reads.id)]
+        if due := reads.retry_after:
+            orders += [(reads.due, due), (f"{reads.unfinished} AND NOT ({null_or_past(due)})", due)]
+        ids: list[Any] = []
+        for (condition, column), direction in product(orders, ("ASC", "DESC")):
+            rows = f"FROM {reads.schema.sql} AS j WHERE {condition} ORDER BY {column.ref} {direction} LIMIT {most}"
+            ids += [row_id for (row_id,) in await self._select(session, f"SELECT {reads.id.as_id} {rows}")]
+        return [*dict.fromkeys(ids)]
 
     # --- changing
 
