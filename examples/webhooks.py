@@ -114,7 +114,7 @@ async def run(outage: float, folder: str, log: Path) -> None:
                 await operate(env, "dead", "list")
                 print("\nadding support to the receiver")
                 receiver.kinds.add("refunded")
-                await operate(env, "dead", "replay")
+                await operate(env, "dead", "replay", "--all")
                 await wait_for_metric(client, "acked", EVENTS + 1)
             process.terminate()
             print(f"\nafter SIGTERM, the service exited with status {await process.wait()}")
