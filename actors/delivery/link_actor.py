@@ -514,9 +514,8 @@ class LinkActor:
         in_threads = self._pool.deliveries_in_threads()
         for received in lost[:LOGGED_AT_ONCE]:
             text = _LOST_WHILE_SETTLING if received in finished else _LOST
-            if (caller := in_threads.get(received)) is not None:
-                is_offered = received in in_flight.open and caller.thread_calls.running
-                text = _LOST_IN_THREAD + (_OUTCOME_OFFERED if is_offered else _OUTCOME_IGNORED)
+            if received in in_threads:
+                text = _LOST_IN_THREAD + (_OUTCOME_OFFERED if received in in_flight.open else _OUTCOME_IGNORED)
             text += _AFTER_LOSS
             log.warning(text, name, received.delivery.id, extra=log_fields(name, received.delivery))
         if more := len(lost[LOGGED_AT_ONCE:]):

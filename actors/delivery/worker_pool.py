@@ -148,9 +148,9 @@ class WorkerPool:
         finally:
             stragglers.discard(worker.caller)
 
-    def deliveries_in_threads(self) -> dict[Received[Any], Caller]:
+    def deliveries_in_threads(self) -> set[Received[Any]]:
         """Return the deliveries whose handlers are running in threads, which cancellation cannot interrupt."""
-        return {received: caller for caller in self.callers if caller.in_thread for received in caller.deliveries}
+        return {received for caller in self.callers if caller.in_thread for received in caller.deliveries}
 
     async def until_threads_ended(self) -> None:
         """Wait for the handlers that run in threads, during a drain. Cancellation: only the wait is cancelled."""
