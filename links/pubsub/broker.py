@@ -97,8 +97,8 @@ class PubSubBroker(BaseBroker):
             name: The subscription ID, or `projects/PROJECT/subscriptions/NAME`. The subscription must exist unless
                 `create_with_topic` is given.
             create_with_topic: A topic name. If given, this topic, the dead-letter topic and the subscription are
-                created if they are missing. A new subscription has message ordering enabled and never expires. A
-                dead-letter topic without a subscription gets one of the same name.
+                created if they are missing. A new subscription has message ordering enabled, keeps messages for 31
+                days and never expires. A dead-letter topic without a subscription gets one of the same name.
             max_outstanding: The number of unsettled messages to ask for, including those held for a `RetryAfter`. By
                 default it follows the handlers' rate, up to 1,000. It must be at least the subscription's concurrency,
                 multiplied by its batch size.

@@ -15,7 +15,6 @@ from links.pubsub.connections.base_broker import BaseBroker
 from links.pubsub.connections.connection import PubSubConnection
 from links.pubsub.connections.names import namesake
 from links.pubsub.connections.topology import (
-    create_dead_letter_subscription,
     create_subscription,
     create_topic,
     get_resource,
@@ -142,8 +141,7 @@ async def _refuse_taken_names(connection: PubSubConnection, queue: object, keepe
 async def _keep_messages(connection: PubSubConnection, topic: str, *, ordered: bool) -> None:
     """Give a topic a subscription of its own name if it has none, because Pub/Sub would discard its messages."""
     if not await list_subscriptions(connection, topic, enough=1):
-        name = namesake(topic)
-        await create_dead_letter_subscription(connection, name, topic, deadline=_ACK_DEADLINE, ordered=ordered)
+        await create_subscription(connection, namesake(topic), topic, None, _ACK_DEADLINE, ordered=ordered)
 
 
 async def _require(connection: PubSubConnection, subscription: str) -> None:

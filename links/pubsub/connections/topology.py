@@ -6,8 +6,7 @@ https://cloud.google.com/pubsub/docs/reference/rpc/google.pubsub.v1#subscription
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from typing import Any, Final
 
 import attrs
@@ -148,18 +147,17 @@ def settings_of(response: Any) -> SubscriptionSettings:
 async def create_missing(
     connection: PubSubConnection, subscription: str, topic: str, declared: DeadLetterPolicy | None, deadline: int
 ) -> None:
-    """Create the topic, dead-letter topic and subscription if they are missing. Existing ones are not changed.
+    """Create the topic, the dead-letter topic and their subscriptions if they are missing. Change no existing one.
 
     Raises `LinkRefused` or `LinkBroken`. Cancellation: some of them may have been created.
     """
     await create_topic(connection, topic)
     if declared is not None:
-        await create_topic(connection, declared.dead_letter)
+        dead = declared.dead_letter
+        await create_topic(connection, dead)
+        if await lacks_subscription(connection, dead):
+            await create_subscription(connection, namesake(dead), dead, None, deadline, ordered=True)
     await create_subscription(connection, subscription, topic, declared, deadline, ordered=True)
-    if declared is not None and await lacks_subscription(connection, declared.dead_letter):
-        name = namesake(declared.dead_letter)
-        with suppress(LinkRefused):  # the source warns instead
-            await create_dead_letter_subscription(connection, name, declared.dead_letter, deadline, ordered=True)
 
 
 async def get_resource(connection: PubSubConnection, method: Method, name: str, *tolerated: str) -> Any:
@@ -245,18 +243,16 @@ async def create_subscription(
     deadline: int,
     *,
     ordered: bool,
-    retention: int | None = None,
     backoff: tuple[int, int] | None = None,
     labels: Mapping[str, str] | None = None,
 ) -> None:
-    """Create a subscription unless it exists. It keeps messages for `retention` seconds, or Pub/Sub's default.
+    """Create a subscription unless it exists. It never expires, and keeps messages for as long as possible.
 
     `backoff` is the minimum and the maximum of its retry policy, in seconds.
 
     Raises `LinkRefused` or `LinkBroken`. Cancellation: it may have been created.
     """
     policy = None if declared is None else _policy(declared)
-    duration = None if retention is None else Duration(seconds=retention)
     retry_policy = None
     if backoff is not None:
         minimum, maximum = (Duration(seconds=each) for each in backoff)
@@ -267,37 +263,19 @@ async def create_subscription(
         ack_deadline_seconds=deadline,
         enable_message_ordering=ordered,
         dead_letter_policy=policy,
-        message_retention_duration=duration,
+        message_retention_duration=Duration(seconds=_LONGEST_RETENTION),
         retry_policy=retry_policy,
         labels=labels,
         expiration_policy=raw("ExpirationPolicy")(),  # without a TTL, it never expires
     )
     get_request = GET_SUBSCRIPTION.request(subscription=subscription)
-    await _get_or_create(connection, GET_SUBSCRIPTION, get_request, CREATE_SUBSCRIPTION, create_request)
-
-
-async def create_dead_letter_subscription(
-    connection: PubSubConnection, subscription: str, topic: str, deadline: int, *, ordered: bool
-) -> None:
-    """Create a subscription that keeps its messages for as long as possible, unless it exists.
-
-    Raises `LinkRefused` or `LinkBroken`. Cancellation: it may have been created.
-    """
-
-    async def create(retention: int | None) -> None:
-        await create_subscription(connection, subscription, topic, None, deadline, ordered=ordered, retention=retention)
-
-    await create_with_longest_retention(subscription, create)
-
-
-async def create_with_longest_retention(subscription: str, create: Callable[[int | None], Awaitable[None]]) -> None:
-    """Call `create` with the longest retention, and again with None if that is refused. Cancellation: as for it."""
     try:
-        await create(_LONGEST_RETENTION)
+        await _get_or_create(connection, GET_SUBSCRIPTION, get_request, CREATE_SUBSCRIPTION, create_request)
     except LinkRefused as error:
         if status_of(error) != "INVALID_ARGUMENT":
             raise
-        await create(None)  # Google's emulator refuses that retention.
+        create_request.ClearField("message_retention_duration")  # Google's emulator refuses that retention.
+        await _get_or_create(connection, GET_SUBSCRIPTION, get_request, CREATE_SUBSCRIPTION, create_request)
         log.info("subscription %r keeps its messages only for the default time: %s", subscription, error)
 
 

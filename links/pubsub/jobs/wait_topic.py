@@ -22,7 +22,6 @@ from links.pubsub.connections.names import namesake, resource_name
 from links.pubsub.connections.topology import (
     SubscriptionSettings,
     create_subscription,
-    create_with_longest_retention,
     lacks_permission,
     list_subscriptions,
     read_settings,
@@ -249,21 +248,16 @@ class WaitTopic(CopyPublisher):
 
         Raises `LinkRefused`, also if the existing one is unfit, or `LinkBroken`.
         """
-
-        async def create(retention: int | None) -> None:
-            await create_subscription(
-                connection,
-                self.subscription,
-                self.topic,
-                None,
-                _ACK_DEADLINE,
-                ordered=False,
-                retention=retention,
-                backoff=_BACKOFF,
-                labels=_LABELS,
-            )
-
-        await create_with_longest_retention(self.subscription, create)
+        await create_subscription(
+            connection,
+            self.subscription,
+            self.topic,
+            None,
+            _ACK_DEADLINE,
+            ordered=False,
+            backoff=_BACKOFF,
+            labels=_LABELS,
+        )
         await self.read(connection)
         if self.problem is not None:
             raise LinkRefused(self.problem)
