@@ -15,9 +15,9 @@ from links.pubsub.connections.topology import (
     SubscriptionSettings,
     get_resource,
     lacks_permission,
-    lacks_subscription,
     list_subscriptions,
     read_settings,
+    require_subscription,
     settings_of,
 )
 from links.pubsub.connections.wire import GET_SUBSCRIPTION, GET_TOPIC, Method
@@ -106,26 +106,20 @@ class PubSubAdmin(QueueAdmin):
         tolerated = ["PERMISSION_DENIED"]
         if creates:
             tolerated.append("NOT_FOUND")
-        settings = await self._settings(*tolerated)
+        response = await self._settings(*tolerated)
+        settings = None if response is None else settings_of(response)
         if settings is None:
             why = "does not exist yet, or cannot be read" if creates else "cannot be read without roles/pubsub.viewer"
             log.warning("%s: Pub/Sub subscription %r %s, so it was not checked", subscription, self.name, why)
         else:
-            await self._source._review(broker.connection, settings_of(settings), subscription, policy)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+            await self._source._review(broker.connection, settings, subscription, policy)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
-        declared = None
-        if policy.dead_letter_name:
-            declared = resource_name("topic", policy.dead_letter_name, broker.project)
-        if settings is not None and isinstance(self._source, JobSource):
-            declared = self._source.operators_topic(settings_of(settings), policy) or declared
-        topic = declared
-        if not topic and settings is not None:
-            topic = settings.dead_letter_policy.dead_letter_topic
+        declared = policy.dead_letter is not None
+        topic = self._source.dead_letter_topic(settings, policy)
         created_at_start = creates and declared
         if topic and not created_at_start:
             await _get(broker, GET_TOPIC, topic, "PERMISSION_DENIED")
-            if await lacks_subscription(broker.connection, topic):
-                log.warning("%s: dead-letter topic %r has no subscription to keep its messages", subscription, topic)
+            await require_subscription(broker.connection, topic)
             if declared and await lacks_permission(broker.connection, topic, "pubsub.topics.publish"):
                 log.warning(
                     "%s: this account cannot publish to dead-letter topic %r, so DeadLetter() and undecodable messages "
@@ -136,12 +130,11 @@ class PubSubAdmin(QueueAdmin):
 
         if settings is not None or not creates:
             await self._require("pubsub.subscriptions.consume", "receive from", "roles/pubsub.subscriber")
-            current = None if settings is None else settings_of(settings)
-            await self._inspect_policy(subscription, current, policy)
+            await self._inspect_policy(subscription, settings, policy)
         if isinstance(self._source, JobSource):
             if self._source.wait_topic is not None:
                 await self._source.wait_topic.look_up(broker.connection)
-            self._source.warn_of_delays(None if settings is None else settings_of(settings), policy)
+            self._source.warn_of_delays(settings, policy)
         return False
 
     async def _inspect_policy(self, subscription: str, settings: SubscriptionSettings | None, policy: Policy) -> None:

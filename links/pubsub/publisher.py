@@ -11,7 +11,7 @@ from links.abc import Publisher, log
 from links.errors import LinkRefused
 from links.pubsub.connections.base_broker import BaseBroker
 from links.pubsub.connections.codec import Fields, encode
-from links.pubsub.connections.topology import get_resource, lacks_permission, lacks_subscription
+from links.pubsub.connections.topology import get_resource, lacks_permission, require_subscription
 from links.pubsub.connections.wire import GET_TOPIC, raw
 from settlement.delivery import NO_HEADERS, OutgoingMessage
 
@@ -96,11 +96,11 @@ class PubSubPublisher(Publisher):
     async def check_access(self) -> None:
         """For the runtime: check that the topic exists and that this account may publish. Sends nothing.
 
-        `actors.admin.check` calls this. It needs no role besides `roles/pubsub.publisher`, and warns if the topic is
-        seen to have no subscription.
+        `actors.admin.check` calls this. It needs no role besides `roles/pubsub.publisher`.
 
         Raises:
-            LinkError: The topic is missing, the permission is missing, or Pub/Sub is unreachable.
+            LinkError: The topic is missing or is seen to have no subscription, the permission is missing, or Pub/Sub is
+                unreachable.
 
         Cancellation:
             Has no effect on the topic.
@@ -110,8 +110,7 @@ class PubSubPublisher(Publisher):
         await get_resource(connection, GET_TOPIC, self.topic, "PERMISSION_DENIED")
         if await lacks_permission(connection, self.topic, "pubsub.topics.publish"):
             raise LinkRefused(f"this account lacks roles/pubsub.publisher on {self.topic!r}")
-        if await lacks_subscription(connection, self.topic):
-            log.warning("topic %r has no subscription, so Pub/Sub discards its messages; create one", self.topic)
+        await require_subscription(connection, self.topic)
 
     @trio.lowlevel.enable_ki_protection
     async def start_publish(self, message: OutgoingMessage) -> Callable[[], Awaitable[str]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import uuid
 from collections.abc import AsyncGenerator, Callable, Hashable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from typing import Any, Final
 
@@ -13,7 +13,7 @@ import attrs
 import trio
 
 from links.abc import Link, Lost, Source, log, log_fields
-from links.errors import LinkError, LinkRefused
+from links.errors import LinkBroken, LinkError, LinkRefused
 from links.pubsub.connections.base_broker import BaseBroker
 from links.pubsub.connections.connection import PubSubConnection
 from links.pubsub.connections.names import resource_name
@@ -21,8 +21,8 @@ from links.pubsub.connections.topology import (
     DeadLetterPolicy,
     SubscriptionSettings,
     create_missing,
-    lacks_subscription,
     read_settings,
+    require_subscription,
     set_dead_letter_policy,
 )
 from links.pubsub.connections.wire import PROTOCOL_VERSION_1, STREAMING_PULL
@@ -102,6 +102,7 @@ class PubSubSource(Source[bytes]):
         self._warned_unreadable = False
         self._warned_uncounted = False
         self._checked_dead_letter_topic = False
+        """Whether Pub/Sub answered the latest request for the subscriptions of the dead-letter topic."""
 
     def __repr__(self) -> str:
         return f"<PubSubSource {self.name!r} on {self.broker.name}>"
@@ -206,7 +207,8 @@ class PubSubSource(Source[bytes]):
             The attached link.
 
         Raises:
-            LinkRefused: The subscription does not exist, permission is denied, or the dead-letter policy cannot be set.
+            LinkRefused: The subscription does not exist, permission is denied, the dead-letter policy cannot be set,
+                or the dead-letter topic is seen to have no subscription.
             LinkBroken: A call failed transiently.
             ConnectionBroken: The connection was closed.
             NotConnected: The broker is not open.
@@ -298,7 +300,8 @@ class PubSubSource(Source[bytes]):
                     link.configure(
                         exactly_once=settings.exactly_once, ordered=settings.ordered, backoff=settings.backoff
                     )
-                await self._check_dead_letter_topic(connection, settings, subscription)
+                if not self._checked_dead_letter_topic:
+                    await self._check_dead_letter_topic(connection, settings, policy)
 
             def on_response(response: Any) -> None:
                 self._warn_if_uncounted(response.received_messages, subscription)
@@ -338,13 +341,13 @@ class PubSubSource(Source[bytes]):
             settings = await read_settings(connection, self.subscription)
             if settings is not None:
                 await self._review(connection, settings, subscription, policy)
+            await self._check_dead_letter_topic(connection, settings, policy)
             wanted = self._policy_to_write(settings, policy)
             if wanted is not None:
                 settings = await self._write_policy(connection, settings, wanted, subscription)
         except LinkRefused as error:
             raise LinkRefused(f"subscription {subscription!r} on {self.broker.name}: {error}") from error
         self._note_settings(settings, subscription, policy)
-        await self._check_dead_letter_topic(connection, settings, subscription)
         return settings
 
     async def _review(
@@ -373,24 +376,25 @@ class PubSubSource(Source[bytes]):
         await set_dead_letter_policy(connection, self.subscription, wanted)
         return None if settings is None else settings.with_policy(wanted)
 
+    def dead_letter_topic(self, settings: SubscriptionSettings | None, policy: Policy) -> str | None:
+        """For the runtime: return the resource name of the topic that takes the dead letters, if one is known."""
+        declared = self._dead_letter_policy(policy)
+        if declared is not None:
+            return declared.dead_letter
+        return None if settings is None else settings.dead_letter or None
+
     async def _check_dead_letter_topic(
-        self, connection: PubSubConnection, settings: SubscriptionSettings | None, subscription: str
+        self, connection: PubSubConnection, settings: SubscriptionSettings | None, policy: Policy
     ) -> None:
-        """Warn once if dead letters would be discarded. After a failure or cancellation, the next call asks again."""
-        if settings is None or not settings.dead_letter or self._checked_dead_letter_topic:
-            return
-        try:
-            discards = await lacks_subscription(connection, settings.dead_letter)
-        except LinkError:
-            return
-        self._checked_dead_letter_topic = True
-        if discards:
-            log.warning(
-                "%s: dead-letter topic %r has no subscription, so Pub/Sub discards dead letters; create one",
-                subscription,
-                settings.dead_letter,
-                extra=log_fields(subscription),
-            )
+        """Raise `LinkRefused` if the dead letters would be discarded.
+
+        A failed lookup must not stop the worker, so after a failure or cancellation it is repeated between streams.
+        """
+        self._checked_dead_letter_topic = False
+        with suppress(LinkBroken):
+            if topic := self.dead_letter_topic(settings, policy):
+                await require_subscription(connection, topic)
+            self._checked_dead_letter_topic = True
 
     def _warn_if_uncounted(self, messages: Any, subscription: str) -> None:
         """Warn once if messages arrive without a delivery count, although the subscription has a dead-letter policy."""

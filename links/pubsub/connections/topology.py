@@ -229,6 +229,22 @@ async def lacks_subscription(connection: PubSubConnection, topic: str) -> bool:
     raise LinkBroken(f"Pub/Sub did not list the subscriptions of {topic!r} within {_ADVICE_TIMEOUT:g} s; try again")
 
 
+async def require_subscription(connection: PubSubConnection, topic: str) -> None:
+    """Raise `LinkRefused` if a topic is known to have no subscription. A refusal to tell is no such knowledge.
+
+    Raises `LinkBroken` after a transient failure. Cancellation: has no effect.
+    """
+    try:
+        discards = await lacks_subscription(connection, topic)
+    except LinkRefused:
+        return
+    if discards:
+        raise LinkRefused(
+            f"topic {topic!r} has no subscription, so Pub/Sub would discard whatever is sent to it, such as dead "
+            "letters; give it one, as `trio-settlement create` does for a topic that the program names"
+        )
+
+
 async def create_topic(connection: PubSubConnection, topic: str) -> None:
     """Create a topic unless it exists. Raises `LinkRefused` or `LinkBroken`. Cancellation: it may have been created."""
     get_request = GET_TOPIC.request(topic=topic)

@@ -281,6 +281,10 @@ class JobSource(PubSubSource):
             return None
         return settings.dead_letter or None
 
+    def dead_letter_topic(self, settings: SubscriptionSettings | None, policy: Policy) -> str | None:
+        """For the runtime: return the topic that takes the job's dead letters, which an operator may have chosen."""
+        return self.operators_topic(settings, policy) or super().dead_letter_topic(settings, policy)
+
     def _policy_to_write(self, settings: SubscriptionSettings | None, policy: Policy) -> DeadLetterPolicy | None:
         """Return the dead-letter policy that start-up gives the job's subscription, or None to leave it as it is.
 
@@ -388,7 +392,7 @@ class JobSource(PubSubSource):
     async def _review(
         self, connection: PubSubConnection, settings: SubscriptionSettings, subscription: str, policy: Policy
     ) -> None:
-        """Raise `LinkRefused` if the subscription cannot carry the job, or its dead letters would be discarded.
+        """Raise `LinkRefused` if the subscription cannot carry the job, or that for its dead letters is misplaced.
 
         Cancellation: has no effect.
         """
@@ -404,9 +408,7 @@ class JobSource(PubSubSource):
                 f"the job has ordered=True, but {self.subscription!r} has no message ordering, which Pub/Sub cannot "
                 "enable later; once it is empty, stop the publishers, delete it and run `trio-settlement create`"
             )
-        declared = self._dead_letter_policy(policy)
-        if declared is not None:
-            topic = self.operators_topic(settings, policy) or declared.dead_letter
+        if topic := self.dead_letter_topic(settings, policy):
             with suppress(LinkBroken):  # A failed lookup must not stop the jobs, and the next attach asks again.
                 if problem := await keeper_problem(connection, topic):
                     raise LinkRefused(f"its dead letters would be lost: {problem}")
