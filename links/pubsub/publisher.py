@@ -7,7 +7,7 @@ from typing import Any
 
 import trio
 
-from links.abc import Publisher, log
+from links.abc import Publisher
 from links.errors import LinkRefused
 from links.pubsub.connections.base_broker import BaseBroker
 from links.pubsub.connections.codec import Fields, encode

@@ -225,7 +225,10 @@ async def lacks_subscription(connection: PubSubConnection, topic: str) -> bool:
     """
     with trio.move_on_after(_ADVICE_TIMEOUT):
         names = await list_subscriptions(connection, topic, "PERMISSION_DENIED", "NOT_FOUND", "UNIMPLEMENTED", enough=1)
-        return names == []  # None means that the answer is unknown.
+        if names != []:  # None means that the answer is unknown.
+            return False
+        # Google's emulator gives an empty list for a missing topic too.
+        return await get_resource(connection, GET_TOPIC, topic, "NOT_FOUND") is not None
     raise LinkBroken(f"Pub/Sub did not list the subscriptions of {topic!r} within {_ADVICE_TIMEOUT:g} s; try again")
 
 
