@@ -9,10 +9,13 @@ The library therefore publishes no retry copies.
 * `RetryAfter`: keep the lease for the delay, then nack. If the delay exceeds `max_lease`, nack immediately and log an
   error. Pub/Sub counts every nack, so `counted=False` only adds a warning.
 * `DeadLetter`: publish to the dead-letter topic, then acknowledge.
+* An undecodable message that the policy keeps: set its lease to expire after the delay. It is not held, because such
+  messages never succeed, and would in time take all the room that the healthy ones need.
 
-A retry on the last attempt is recorded as dead-lettered. Pub/Sub may still deliver the message a few more times; those
-retries are recorded as retries, so that the message counts as one dead letter. With `record_failure`, a retry on the
-last attempt acts as `DeadLetter`, because Pub/Sub cannot add the record to a message that it moves.
+A retry on the last attempt acts as `DeadLetter`, because Pub/Sub cannot add a failure record to a message that it
+moves. With `record_failure=False`, or without `dead_letter` in the policy, it is nacked and recorded as dead-lettered.
+Pub/Sub may still deliver the message a few more times; those retries are recorded as retries, so that the message
+counts as one dead letter.
 
 If a drain ends before the steps that precede a settlement have succeeded, the delivery is nacked instead. A nack two or
 more attempts past the limit logs a warning that the dead-letter policy is not working.
@@ -28,7 +31,7 @@ from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, DeadLetter, Drop, Duration, Outcome, Retry, RetryAfter, seconds
 from settlement.plans import CapReached, DelayBeyondLease, Outlived, Plan, Publish, Wait, counted_anyway
-from settlement.policy import Policy
+from settlement.policy import KEEP, Policy
 
 CAP_RANGE = range(5, 101)
 """The values of `max_attempts` that a Pub/Sub dead-letter policy accepts, 5 to 100."""
@@ -55,7 +58,21 @@ class Nack:
         return "nacked"
 
 
-SettlementAction: TypeAlias = Acknowledge | Nack
+@attrs.frozen
+class Expire:
+    """The settlement action that sets a message's ack deadline one last time. Its expiry has the effect of a nack.
+
+    Attributes:
+        after: The seconds until the lease expires, 600 at most.
+    """
+
+    after: int
+
+    def __str__(self) -> str:
+        return f"left to expire in {self.after} s"
+
+
+SettlementAction: TypeAlias = Acknowledge | Nack | Expire
 
 
 def _max_lease(max_lease: Duration) -> float:
@@ -116,6 +133,7 @@ _ACK: Plan[SettlementAction] = Plan(FinalStatus.ACKED, Acknowledge())
 _DROP: Plan[SettlementAction] = Plan(FinalStatus.DROPPED, Acknowledge())
 _DROP_AT_CAP: Plan[SettlementAction] = Plan(FinalStatus.DROPPED, Nack())
 _RETRY: Plan[SettlementAction] = Plan(FinalStatus.RETRIED, Nack())
+_KEEP: Plan[SettlementAction] = Plan(FinalStatus.DELAYED, Expire(int(KEEP.delay)))
 
 
 def decide(outcome: Outcome, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
@@ -138,6 +156,8 @@ def decide(outcome: Outcome, delivery: Delivery[Any], facts: Facts, policy: Poli
             return attrs.evolve(_dead_letter(delivery, policy), notice=notice)
         case Retry():
             return _retry(_RETRY, delivery, facts, policy)
+        case RetryAfter() if outcome is KEEP:
+            return _retry(_RETRY if delivery.attempt == facts.cap else _KEEP, delivery, facts, policy)
         case RetryAfter(delay) if delay > facts.max_lease:
             return attrs.evolve(
                 _retry(_RETRY, delivery, facts, policy), notice=DelayBeyondLease(delay, facts.max_lease)

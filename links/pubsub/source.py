@@ -273,10 +273,11 @@ class PubSubSource(Source[bytes]):
 
         def initial_request() -> Any:
             nonlocal client_id
+            has_leases = outstanding.held or flow.expiring
             if not self._may_stream() or (allowance := flow.start_stream(trio.current_time())) is None:
                 return None
             messages, size = allowance
-            if outstanding.held:  # the allowance excludes them, so they must not be transferred and counted again
+            if has_leases:  # the allowance excludes them, so they must not be transferred and counted again
                 client_id = str(uuid.uuid4())
             request = STREAMING_PULL.request(
                 subscription=self.subscription,

@@ -92,21 +92,24 @@ class AckBatcher:
         """
         return await self._settle(batch, None)
 
-    async def nack(self, batch: Sequence[Received[bytes]]) -> list[Verdict]:
-        """Nack the deliveries that are still ours. Results, errors and cancellation are as for `acknowledge`."""
+    async def nack(self, batch: Sequence[Received[bytes]], after: int = 0) -> list[Verdict]:
+        """Nack the deliveries that are still ours, or set their leases to expire `after` some seconds.
+
+        Results, errors and cancellation are as for `acknowledge`.
+        """
         while not self._extending.isdisjoint(each.token for each in batch):
             await self._extended.wait()
         if self.exactly_once:
-            return await self._settle(batch, 0)
+            return await self._settle(batch, after)
 
         now = trio.current_time()
         leased = [each for each in batch if _expiry(each) > now]
-        verdicts = dict(zip(leased, await self._settle(leased, 0), strict=True))
+        verdicts = dict(zip(leased, await self._settle(leased, after), strict=True))
         reason = "the lease had expired, so no nack was sent; Pub/Sub redelivers the message by itself"
         return [verdicts[each] if each in verdicts else LeaseLost(reason) for each in batch]
 
     async def _settle(self, batch: Sequence[Received[bytes]], seconds: int | None) -> list[Verdict]:
-        """Acknowledge the deliveries if `seconds` is None, or nack them if it is 0. Return a verdict for each."""
+        """Acknowledge the deliveries if `seconds` is None, or else end their leases then. Return their verdicts."""
         verdicts: list[Verdict] = []
         for ids in chunks([received.token.ack_id for received in batch]):
             start = len(verdicts)
@@ -124,7 +127,7 @@ class AckBatcher:
             first = await self._settle_chunk(chunk[:half], ids[:half], seconds)
             return first + await self._settle_chunk(chunk[half:], ids[half:], seconds)
         return [
-            verdict(result, failure, ambiguous=received.token.ambiguous, nack=seconds == 0)
+            verdict(result, failure, ambiguous=received.token.ambiguous, nack=seconds is not None)
             for result, received in zip(results_for(ids, failure), chunk, strict=True)
         ]
 
@@ -138,7 +141,7 @@ class AckBatcher:
         first_expiry = min(map(_expiry, chunk))
         deadline = max(first_expiry, trio.current_time() + _MIN_RETRY_TIME)
         cutoff = math.inf
-        if seconds == 0 and not self.exactly_once:  # A call can wait for a connection, and be sent too late.
+        if seconds is not None and not self.exactly_once:  # A call can wait for a connection, and be sent too late.
             deadline = first_expiry
             cutoff = first_expiry
         failures = 0

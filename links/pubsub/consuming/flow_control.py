@@ -8,7 +8,7 @@ The *window* is the number of messages that the link should hold. That is twice 
 last second, plus the *parked* ones, which wait for a delay or an ordering key. It is at most `limit`, plus the `spare`
 places that are in use. A new stream's allowance is the window less the messages that are *carried* over from earlier
 streams. If that leaves nothing, no stream is opened yet. The *capacity* is the allowance plus the carried messages that
-are still unsettled.
+are still unsettled. It is less those that the link has left to *expire*, which use up their stream's allowance.
 
 A stream is replaced if the window has grown to twice the capacity (both without parked messages) or, once nothing is
 carried, to its limit. It is also replaced if the window has shrunk below a third of the capacity. A new stream can take
@@ -28,8 +28,10 @@ For example, with `slots=4` and `limit=1000`:
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import Final
 
+from links.abc import Received
 from links.pubsub.consuming.outstanding import Outstanding
 from settlement.prefetch import HORIZON, Pace, is_excessive, wanted
 
@@ -60,6 +62,9 @@ class FlowControl:
         self._spare = spare
         self._pace = Pace(limit)
         self._allowance = self._byte_allowance = 0
+        self.expiring = 0
+        """How many messages of the current stream have been left to expire."""
+        self._expiring_bytes = 0
         self._gap_start = -math.inf
         """When the previous stream was given up, if the handlers were busy and the next has not responded yet."""
         self._kept_rate = 0
@@ -71,6 +76,13 @@ class FlowControl:
     def record_handled(self, count: int, now: float) -> None:
         """Count messages that the handlers have finished with."""
         self._pace.record(count, now)
+
+    def record_expiring(self, batch: Iterable[Received[bytes]]) -> None:
+        """Count messages that leave the link, although Pub/Sub counts them as outstanding until their leases expire."""
+        for received in batch:
+            if not received.token.carried:
+                self.expiring += 1
+                self._expiring_bytes += received.token.size
 
     def begin_gap(self, now: float) -> None:
         """Note that the current stream is ending, and keep the handlers' rate while the next one starts."""
@@ -105,6 +117,7 @@ class FlowControl:
             each.token.carried = True
         self._allowance = messages
         self._byte_allowance = size
+        self.expiring = self._expiring_bytes = 0
         return messages, size
 
     @property
@@ -145,12 +158,14 @@ class FlowControl:
         carried = [each.token for each in counted if each.token.carried]
         window = self._window(now)
         capacity = self._allowance + len(carried)
+        if self.expiring:  # The later messages of their keys are blocked for as long, and use up the allowance too.
+            capacity -= self.expiring + len(self._outstanding.held) - len(counted)
 
         unacknowledged = sum(not each.token.acking for each in counted)
         if unacknowledged > self._limit + self._spare:
             return True
         available_bytes = self._max_bytes - sum(each.size for each in carried)
-        if available_bytes >= 2 * self._byte_allowance:
+        if available_bytes >= 2 * (self._byte_allowance - self._expiring_bytes):
             return True
 
         kept = now < self._stream_kept_until

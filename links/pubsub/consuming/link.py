@@ -42,7 +42,7 @@ from links.pubsub.consuming.flow_control import FlowControl
 from links.pubsub.consuming.outstanding import MessageState, Outstanding
 from links.pubsub.consuming.reader import Reader
 from settlement.prefetch import HORIZON
-from settlement.pubsub import Acknowledge
+from settlement.pubsub import Acknowledge, Expire
 
 _RECEIPT_DELAY: Final = 0.25
 """Seconds before the first lease extension of new messages. Those that are settled in this time need none."""
@@ -253,8 +253,14 @@ class PubSubLink(Link[bytes]):
         acks = [each.received for each in settlements if type(each.plan.verb) is Acknowledge]
         if len(acks) == len(settlements):
             return await self._acknowledge(acks)
-        nacks = [each.received for each in settlements if type(each.plan.verb) is not Acknowledge]
-        verdicts: dict[Received[Any], Verdict] = dict(zip(nacks, await self._nack(nacks), strict=True))
+        returned: dict[int, list[Received[bytes]]] = {}
+        for each in settlements:
+            action = each.plan.verb
+            if type(action) is not Acknowledge:
+                returned.setdefault(action.after if type(action) is Expire else 0, []).append(each.received)
+        verdicts: dict[Received[Any], Verdict] = {}
+        for after, batch in returned.items():
+            verdicts.update(zip(batch, await (self._expire(batch, after) if after else self._nack(batch)), strict=True))
         if acks:
             verdicts.update(zip(acks, await self._acknowledge(acks), strict=True))
         return [verdicts[each.received] for each in settlements]
@@ -296,17 +302,25 @@ class PubSubLink(Link[bytes]):
 
         Cancellation: `close` repeats the nack.
         """
-        now = trio.current_time()
+        return await self._end_leases(batch, 0)
+
+    async def _expire(self, batch: Sequence[Received[bytes]], after: int) -> list[Verdict]:
+        """Let go of the deliveries, which return `after` some seconds. Cancellation: `close` nacks them."""
+        self._flow.record_expiring(batch)
+        return await self._end_leases(batch, after)
+
+    async def _end_leases(self, batch: Sequence[Received[bytes]], after: int) -> list[Verdict]:
+        ends_at = trio.current_time() + after
         retry_limit = self._retry_limit()
         for received in batch:  # a message on its last attempt is dead-lettered, so its key must not wait
             will_return = retry_limit is None or received.token.attempt < retry_limit
-            self.outstanding.finish([received], now, expect_redelivery=will_return)
+            self.outstanding.finish([received], ends_at, expect_redelivery=will_return)
         self._notify_removed()  # even if the call fails or is cancelled
 
         try:
             if self._stopped:  # An open stream would receive the messages again.
                 await self.reader.ended.wait()
-            verdicts = await self._batcher.nack(batch)
+            verdicts = await self._batcher.nack(batch, after)
         except trio.Cancelled:
             self._abandoned += batch
             raise

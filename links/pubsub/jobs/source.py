@@ -196,8 +196,8 @@ class JobSource(PubSubSource):
             return None
         self._due_times.warn_of_early(delivery, left, _EARLY_CAUSE)
         if policy.max_attempts is None:  # The link of such a job cannot keep a message, so it is nacked after a wait.
-            plan = super().decide(RetryAfter(min(left, self._facts.max_lease)), delivery, policy)
-            return attrs.evolve(plan, line=FinalStatus.DELAYED)
+            held = super().decide(RetryAfter(min(left, self._facts.max_lease)), delivery, policy)
+            return attrs.evolve(held, line=FinalStatus.DELAYED)
         return plan
 
     def _warn_of_far_time(self, delivery: Delivery[Any]) -> None:
