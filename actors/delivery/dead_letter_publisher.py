@@ -19,6 +19,7 @@ Cancellation: the original stays unsettled. The publish may have succeeded, so t
 
 from __future__ import annotations
 
+import logging
 import math
 import random
 
@@ -60,6 +61,8 @@ class DeadLetterPublisher:
         self._attempts: set[trio.CancelScope] = set()
         self._blocked: set[PendingSettlement[Publish]] = set()
         """The unconfirmed publishes whose deliveries were set aside, so that they occupy no slot."""
+        self._is_refused = False
+        """Whether the latest dead letter was refused. Only the first of a series of refusals is a warning."""
 
     async def run(self) -> None:
         """Serve the mailbox until cancelled."""
@@ -89,6 +92,7 @@ class DeadLetterPublisher:
                 error = await self._attempt(pending, operation)
                 if error is None:
                     recorder.recover(operation)
+                    self._is_refused = self._is_refused and pending.step.optional
                     return True
                 if self._drain.grace_over.is_set():
                     log.warning(
@@ -108,7 +112,10 @@ class DeadLetterPublisher:
         except PublishNotAccepted as refusal:
             if pending.step.optional:
                 return False
-            log.warning(
+            level = logging.DEBUG if self._is_refused else logging.WARNING
+            self._is_refused = True
+            log.log(
+                level,
                 "%s: delivery %s is returned for the broker to dead-letter at its retry limit, because %s failed: %s",
                 recorder.subscription,
                 received.delivery.id,

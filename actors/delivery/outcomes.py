@@ -149,7 +149,7 @@ class Outcomes:
         if outcome is KEEP and plan.line not in (FinalStatus.DELAYED, FinalStatus.DEAD_LETTERED):
             decision.outcome = FailFast()  # The source cannot delay the message, so it would return at once, for ever.
             return decision
-        if isinstance(outcome, RetryAfter) and not outcome.counted and not source.refunds:
+        if isinstance(outcome, RetryAfter) and not outcome.counted and not source.refunds and outcome is not KEEP:
             plan = counted_anyway(plan, "this transport cannot give an attempt back")
 
         if plan.line in _RETRYING and self._records_retries:
