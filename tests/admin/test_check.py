@@ -87,15 +87,15 @@ async def test_a_pubsub_publisher_needs_only_the_permission_to_publish(pubsub):
 
 
 @on("pubsub", "emulator")
-async def test_the_topic_of_a_pubsub_publisher_must_exist_and_should_have_a_subscription(site):
+async def test_the_topic_of_a_pubsub_publisher_must_exist_and_have_a_subscription(site):
     source, broker, lonely = MemoryBroker().queue("jobs"), site.broker, f"lonely_{site.dead.name}"
     assert await findings(source, broker.publisher(site.dead.name)) == []
     (missing,) = await findings(source, broker.publisher(lonely))
     assert missing.startswith("error: cannot publish dead letters")
     await broker.connection.call(CREATE_TOPIC, CREATE_TOPIC.request(name=full_name("topic", lonely)))
-    (warning,) = await findings(source, broker.publisher(lonely))
-    assert warning.startswith("warning: ")
-    assert "has no subscription" in warning
+    (discards,) = await findings(source, broker.publisher(lonely))
+    assert discards.startswith("error: ")
+    assert "has no subscription" in discards
 
 
 @pytest.mark.pubsub

@@ -2,18 +2,13 @@
 
 from actors import Subscription
 from actors.admin.creating import creations_of
-from settlement import Backoff, Policy
+from settlement import Policy
 
 
 def job(broker, name, handler, source=None, *, max_attempts=5, **options):
     """Return the subscription and the publisher of a job."""
     queue = broker.job_queue(name, source, **options)
-    policy = Policy(
-        max_attempts=max_attempts,
-        on_error=Backoff(),
-        dead_letter=queue.dead_letter,
-        record_failure=queue.record_failure,
-    )
+    policy = Policy(max_attempts=max_attempts, dead_letter=queue.dead_letter)
     return Subscription(queue.source, handler, name=name, policy=policy), queue.publisher
 
 

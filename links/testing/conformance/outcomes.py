@@ -168,7 +168,7 @@ async def a_cap_moves_the_message_once(context: CheckContext) -> None:
     dead = await context.queue()
     broker = context.harness.broker()
     max_attempts = max(3, context.capabilities.least_cap)
-    policy = Policy(max_attempts=max_attempts, dead_letter=dead)
+    policy = Policy(max_attempts=max_attempts, dead_letter=dead, record_failure=False)
     mix: list[Outcome] = [Retry() if call % 2 else RetryAfter(0.05) for call in range(max_attempts + 2)]
     recorder = Recorder(context, {b"poison": mix})
     dead_letters = Recorder(context)

@@ -27,7 +27,8 @@ async def no_plan_loses_a_message(context: CheckContext) -> None:
     policies = [Policy()]
     last = max(3, can.least_cap)
     if can.caps is not RetryLimitSupport.NONE:
-        policies.append(Policy(max_attempts=last, dead_letter=await context.queue()))
+        dead = await context.queue()
+        policies += [Policy(max_attempts=last, dead_letter=dead, record_failure=each) for each in (None, False)]
     for policy in policies:
         name = await context.queue()
         broker = context.harness.broker()
