@@ -2,7 +2,7 @@
 
 The example creates its topics and subscriptions with a dead-letter policy, publishes a file of orders in batches, and
 handles eight at a time. A delayed order stays leased until its delay ends, and is then nacked. After five failed
-attempts, Pub/Sub moves an order to the dead-letter topic, which a second subscription consumes.
+attempts, an order is moved to the dead-letter topic, which a second subscription consumes.
 
 Halfway through, the service is cancelled and restarted, and the orders that were in flight are redelivered. At the end,
 the ledgers are checked against the input file.
@@ -93,7 +93,7 @@ def subscriptions(
 ) -> tuple[Subscription[Order], Subscription[bytes]]:
     """Subscribe to the orders and to their dead-letter topic.
 
-    On the emulator, the library dead-letters failing orders instead of leaving that to Pub/Sub.
+    On the emulator, the library dead-letters a failing order at once, so that none reaches Pub/Sub's own limit.
     """
     on_error = DeadLetter() if on_emulator else Backoff(RETRY_DELAY)
     orders = Subscription(

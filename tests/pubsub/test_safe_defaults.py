@@ -34,8 +34,10 @@ def orders(broker, **options):
     return broker.subscription("orders", create_with_topic="orders", **options)
 
 
-async def test_retry_at_the_limit_is_kept_logged_and_counted(embedded, broker, caplog):
-    async with open_runtime(Subscription(orders(broker), Handler({b"x": [Retry()] * 5}), policy=LIMITED)) as runtime:
+@pytest.mark.parametrize("record_failure", [None, False])
+async def test_retry_at_the_limit_is_kept_logged_and_counted(embedded, broker, caplog, record_failure):
+    policy = Policy(max_attempts=5, dead_letter="dead", record_failure=record_failure)
+    async with open_runtime(Subscription(orders(broker), Handler({b"x": [Retry()] * 5}), policy=policy)) as runtime:
         await broker.publisher("orders").publish(b"x")
         await until(lambda: embedded.size(DEAD))
     assert (runtime.ledger("orders").retried, runtime.ledger("orders").dead_lettered) == (4, 1)
@@ -60,8 +62,9 @@ async def test_dead_letter_is_reported_once_whoever_moves_it(embedded, broker, d
 
 async def test_dead_letter_keeps_its_attributes(broker):
     dead, attributes = Handler(), {"partition-key": "eu", "googclient_schemaname": "order"}
+    policy = Policy(max_attempts=5, dead_letter="dead", record_failure=False)
     async with open_runtime(
-        Subscription(orders(broker), Handler(), decode=json.loads, policy=LIMITED),
+        Subscription(orders(broker), Handler(), decode=json.loads, policy=policy),
         Subscription(broker.subscription("dead", create_with_topic="dead"), dead),
     ):
         messages = [{"data": b"{", "attributes": attributes}]
@@ -157,15 +160,6 @@ async def test_denied_creation_names_the_missing_role(embedded, broker):
     with pytest.raises(LinkRefused, match=r"grant roles/pubsub\.editor"):
         async with open_runtime(Subscription(orders(broker), Handler())):
             pass
-
-
-async def test_dead_letter_topic_without_a_subscription_warns(embedded, broker, caplog):
-    async with connected(broker):
-        await create_subscription(broker, "orders")
-        await create_subscription(broker, "dead")
-        embedded.service.store.delete_subscription(DEAD)
-        async with open_runtime(Subscription(broker.subscription("orders"), Handler(), policy=LIMITED)):
-            assert "topics/dead' has no subscription" in caplog.text
 
 
 class Revoked(Credentials):

@@ -15,8 +15,8 @@ from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, DeadLetter, Drop, Outcome, Retry, RetryAfter
 from settlement.plans import CapReached, DelayBeyondLease, Outlived, Plan, Publish, Wait
-from settlement.policy import Policy
-from settlement.pubsub import Acknowledge, Facts, Nack, SettlementAction, check, decide
+from settlement.policy import KEEP, Policy
+from settlement.pubsub import Acknowledge, Expire, Facts, Nack, SettlementAction, check, decide
 
 
 @attrs.frozen
@@ -49,7 +49,8 @@ OUTLIVED = make_delivery(7, 6)
 LONG_OUTLIVED = make_delivery(31, 30)
 
 UNLIMITED = Policy()
-BOTH = Policy(max_attempts=5, dead_letter="orders-dead")
+BOTH = Policy(max_attempts=5, dead_letter="orders-dead", record_failure=False)
+RECORDING = Policy(max_attempts=5, dead_letter="orders-dead")
 
 NO_LIMIT = Facts("orders", None, max_lease=3600.0)
 LIMITED = Facts("orders", 5, max_lease=3600.0)
@@ -58,6 +59,7 @@ ACKED = Plan[SettlementAction](FinalStatus.ACKED, Acknowledge())
 NACKED = Plan[SettlementAction](FinalStatus.RETRIED, Nack())
 DROPPED = Plan[SettlementAction](FinalStatus.DROPPED, Acknowledge())
 DROPPED_BY_NACK = Plan[SettlementAction](FinalStatus.DROPPED, Nack())
+EXPIRING = Plan[SettlementAction](FinalStatus.DELAYED, Expire(60))
 BEYOND_LEASE = Plan[SettlementAction](FinalStatus.RETRIED, Nack(), notice=DelayBeyondLease(3601.0, 3600.0))
 
 
@@ -132,6 +134,11 @@ TABLE = [
     Row(
         "held at limit + 2 warns about missing roles", RetryAfter(5), OUTLIVED, LIMITED, BOTH, held(5.0, Outlived(7, 5))
     ),
+    Row("a retry below the limit needs no record", Retry(), BELOW, LIMITED, RECORDING, NACKED),
+    Row("the last retry is published with its record", Retry(), LAST, LIMITED, RECORDING, at_limit(dead(LAST))),
+    Row("the last delay is not waited for", RetryAfter(5), LAST, LIMITED, RECORDING, at_limit(dead(LAST))),
+    Row("a kept message is not held", KEEP, UNCOUNTED, NO_LIMIT, UNLIMITED, EXPIRING),
+    Row("a kept message needs no lease", KEEP, UNCOUNTED, Facts("orders", None, 10), UNLIMITED, EXPIRING),
     Row("DeadLetter()", DeadLetter(), FIRST, LIMITED, BOTH, dead(FIRST)),
     Row("DeadLetter() at the limit", DeadLetter(), LAST, LIMITED, BOTH, dead(LAST)),
     Row("DeadLetter() past the limit has no notice", DeadLetter(), OUTLIVED, LIMITED, BOTH, dead(OUTLIVED)),

@@ -74,13 +74,14 @@ async def test_link_filled_by_one_key_still_reads_the_expected_redelivery(addres
     assert handler.bodies == [b"0", *bodies]
 
 
-async def test_key_continues_immediately_after_a_dead_letter(address: str) -> None:
+@pytest.mark.parametrize("record_failure", [None, False])
+async def test_key_continues_immediately_after_a_dead_letter(address: str, record_failure: bool | None) -> None:
     broker, dead, name = PubSubBroker(PROJECT, emulator=address), new_name("dead"), new_name()
     handler = Handler({b"poison": [Retry()] * 9})
     async with broker.connect():
         await create_subscription(broker, dead)
         await create_subscription(broker, name, enable_message_ordering=True)
-        policy = Policy(max_attempts=5, dead_letter=dead)
+        policy = Policy(max_attempts=5, dead_letter=dead, record_failure=record_failure)
         async with open_runtime(Subscription(broker.subscription(name), handler, policy=policy, concurrency=4)):
             for body in (b"poison", b"next", b"last"):
                 await broker.publisher(name).publish(body, key="k")

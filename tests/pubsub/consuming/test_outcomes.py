@@ -48,7 +48,7 @@ async def test_dead_letters_get_a_failure_record_if_there_is_room(service: str) 
     broker = PubSubBroker(PROJECT, emulator=service)
     dead, name = new_name("dead"), new_name()
     handler = Handler({b"now": [DeadLetter("x" * 5000)], b"late": [Retry()] * 5, b"full": [DeadLetter()]})
-    policy, dead_letters = Policy(max_attempts=5, dead_letter=dead, record_failure=True), Handler()
+    policy, dead_letters = Policy(max_attempts=5, dead_letter=dead), Handler()
     async with broker.connect():
         await create_subscription(broker, dead)
         await create_subscription(
@@ -145,7 +145,7 @@ async def test_declared_retry_limit_is_written_to_the_subscription(embedded: Emb
     async with broker.connect():
         await create_subscription(broker, dead)
         await create_subscription(broker, name, ack_deadline_seconds=20)
-        policy = Policy(max_attempts=6, dead_letter=dead)
+        policy = Policy(max_attempts=6, dead_letter=dead, record_failure=False)
         async with open_runtime(
             Subscription(broker.subscription(name), handler, policy=policy),
             Subscription(broker.subscription(dead), dead_letters),

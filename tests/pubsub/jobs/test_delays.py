@@ -163,7 +163,7 @@ async def test_a_wait_of_months_outlasts_the_retention(calendar, shop):
 async def test_the_embedded_service_deletes_a_message_after_its_retention(calendar, shop):
     shop.handle(succeed)
     await shop.publish([7])
-    calendar.advance(8 * DAY)
+    calendar.advance(32 * DAY)
     await shop.publish([8])
     await shop.finish()
     assert shop.calls == [(8, 1)]

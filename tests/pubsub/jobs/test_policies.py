@@ -117,15 +117,15 @@ async def test_create_keeps_dead_letters_for_31_days_and_prints_the_grants(shop,
     ]
 
 
-async def test_a_failed_look_up_of_the_dead_letter_subscription_is_repeated(shop, embedded, caplog):
+async def test_a_failed_look_up_of_the_dead_letter_subscription_is_repeated(shop, embedded):
     shop.handle(fail)
     shop.set_policy(50, "audit")
     shop.store.delete_subscription(full_name("subscription", "audit"))
     embedded.faults.fail("ListTopicSubscriptions")
-    async with shop.app.open():
-        assert "has no subscription" not in caplog.text
+    async with shop.app.open() as runtime:
+        assert not runtime.health().problems
         embedded.end_streams()
-        await until(lambda: "has no subscription" in caplog.text)
+        await until(lambda: "topics/audit" in str(runtime.health().problems))
 
 
 async def test_a_failed_look_up_does_not_skip_the_creation_of_that_subscription(embedded, address):
