@@ -76,8 +76,8 @@ class Breaker:
         max_wait: The longest wait between two rounds of probes; 5 minutes by default.
         patience: How long a message may keep failing, with no other to try, before its failures count; 3 hours by
             default. A bad message in a quiet or ordered queue cannot be told from an outage in any other way. Set it
-            above the longest outage that one message must survive, or lower if a bad message must not block its FIFO
-            group for so long.
+            above the longest outage that one message must survive, or lower if a bad message must not block its
+            ordered key for so long.
     """
 
     on: tuple[type[Exception], ...] = attrs.field(converter=_exception_classes)

@@ -99,8 +99,7 @@ class Jobs:
         """End the delay of the selected jobs, without changing their attempts. Running jobs are left as they are.
 
         In a table that is consumed in the order of its due times, the jobs also go before the other ready ones of their
-        priority. In an ordered or FIFO table and in memory, they do not overtake the backlog. A key keeps its order,
-        but in a FIFO table they can overtake jobs that are still delayed, as a newly published job would.
+        priority. In an ordered table and in memory, they do not overtake the backlog, and a key keeps its order.
 
         A job that overtakes others gets a due time before the year 2000, which only means "at once". `due_before` and
         `due_since` then leave it out, and it does not count towards the age of the queue.

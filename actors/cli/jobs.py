@@ -210,7 +210,7 @@ async def _scan_also_finished(queue: Jobs, visit: Callable[[WaitingJob], object]
 def run_now(terminal: Terminal, application: Application, **options: Any) -> int:
     """End the delay of jobs, and put them before the backlog.
 
-    They keep their attempts and priorities. In an ordered or FIFO table, they wait for their turn. For the whole queue,
+    They keep their attempts and priorities. In an ordered table, they wait for their turn. For the whole queue,
     this asks first. It also asks if it finds scheduled jobs other than by --id, --unique-key or --state scheduled,
     and is refused if it then has --yes or no terminal.
 

@@ -311,7 +311,7 @@ class TableJobs(JobBrowser):
         reads = self._reads
         table = reads.table
         due = reads.retry_after
-        if due is None or table.retry_after not in reads.order or table.ordered or table.fifo:
+        if due is None or table.retry_after not in reads.order or table.ordered:
             return None, []
         # For MIN, MySQL and MariaDB would read every ready row.
         ready = f"FROM {reads.schema.sql} AS j WHERE {reads.claimable} AND {due.ref} IS NOT NULL"
