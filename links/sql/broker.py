@@ -405,12 +405,12 @@ class SqlBroker(Broker):
           and `:group` (the row's group, or the destination's name for `"dead_letter"`).
         * `"claim"` returns the ids of at most `:limit` rows. It must set their `locked_until` to `:until` or, with
           `RowLock`, lock them. It can also use `:now` and `:group`. Returned rows that are not held or not eligible are
-          skipped. Not supported with `AdvisoryLock`, or with FIFO or ordered tables.
+          skipped. Not supported with `AdvisoryLock`, or with ordered tables.
         * `"fetch"` returns the content of row `:id` under the table's column names, and can also use `:group`. It
           requires `"claim"`. Except on PostgreSQL, `"claim"` also requires `"fetch"`.
         * `"extend"` sets `locked_until` to `:until` if it still equals `:token`. It has the settlement parameters
           except `:delay`. It must leave the attempt unchanged. If it breaks these rules, it is rolled back, and the old
-          lease runs out. Not supported with FIFO tables.
+          lease runs out.
         * `"lock"` and `"unlock"` take the text `:key` and return true or false. They require `AdvisoryLock` on
           PostgreSQL. Give both, as in `SELECT pg_try_advisory_lock(hashtext(:key))` and
           `SELECT pg_advisory_unlock(hashtext(:key))`, and do not let `"lock"` wait. If `"unlock"` fails or the claim is

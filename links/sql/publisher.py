@@ -56,8 +56,8 @@ class SqlPublisher(StoringPublisher):
     a row, and is stored once its transaction has committed. Delays and due times follow the database's clock.
 
     Concurrent calls of `publish` and `publish_unique` share round trips. On PostgreSQL, so do those of `publish_once`,
-    `cancel` and `replace`. The methods for unique keys share none in a FIFO table, and nor does a `replace` that moves
-    its message to the end of an ordered key. On MySQL and MariaDB, a `publish` with `return_id` shares no statement.
+    `cancel` and `replace`, unless that moves its message to the end of an ordered key. On MySQL and MariaDB, a
+    `publish` with `return_id` shares no statement.
     """
 
     checks_access = True
@@ -150,7 +150,7 @@ class SqlPublisher(StoringPublisher):
         """
         cancel = keyed_writes.Cancel(self.database.writer(self.table), self.group, unique_key)
         cancelled = await self.database.result_of(cancel, cancel.lane, f"cancelling a message of {self.name!r}")
-        if cancelled and (self.table.ordered or self.table.fifo):  # it may have held up others
+        if cancelled and self.table.ordered:  # it may have held up others
             self.database.published(self.table.name, self.group)
         return cancelled
 

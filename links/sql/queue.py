@@ -102,12 +102,6 @@ def _choose_strategy(dialect: Dialect, claim: sql.ClaimStrategy | None, table: T
     match claim:
         case None:
             return sql.Lease(30.0) if leases else sql.RowLock()
-        case sql.AdvisoryLock() if table.fifo:
-            raise ValueError(
-                f"claim must be Lease(seconds) or RowLock() for the FIFO table {table.name!r}, not {claim!r}; to use "
-                "advisory locks, remove fifo=True and put the group in the key, such as "
-                f"AdvisoryLock('queue-{{{table.group}}}')"
-            )
         case sql.Lease() if not leases:
             raise ValueError(
                 f"Lease(…) needs a locked_until column, but table {table.name!r} has none; add one and name it with "
@@ -121,11 +115,6 @@ def _choose_strategy(dialect: Dialect, claim: sql.ClaimStrategy | None, table: T
             raise ValueError(
                 f"RowLock(isolation) must be 'read committed' or stricter: {dialect.title} does not implement "
                 f"{isolation!r}"
-            )
-        case sql.RowLock(isolation) if table.fifo and isolation != "read committed":
-            raise ValueError(
-                f"RowLock(isolation) must be 'read committed' for {table.name!r}, which is FIFO: a claim must see "
-                "changes committed after its transaction began"
             )
         case sql.RowLock() | sql.AdvisoryLock() if leases:
             raise ValueError(
@@ -185,8 +174,6 @@ class SqlQueue(Source[R]):
         self.lease = strategy.duration if isinstance(strategy, sql.Lease) else None
         self.settles = SettlementMode.TOGETHER if self.lease is not None else SettlementMode.ALONE
         self._limit = None if limit is None else positive("limit", limit)
-        if table.fifo and limit is not None:
-            self._refuse_more("limit", limit)
         custom = check_custom(custom, strategy, table)
         _check_supported(database.dialect, custom)
         if custom and takes_part_in_sets(table):
@@ -224,21 +211,8 @@ class SqlQueue(Source[R]):
 
         Returns:
             The `limit` that was passed to `SqlBroker.queue`, or else `concurrency * size`.
-
-        Raises:
-            ValueError: The table is FIFO, and `concurrency` or `size` is greater than 1.
         """
-        if self.table.fifo:
-            self._refuse_more("concurrency", concurrency)
-            self._refuse_more("size", size)
         return self._limit or concurrency * size
-
-    def _refuse_more(self, what: str, count: int) -> None:
-        if count > 1:
-            raise ValueError(
-                f"{what} must be 1, not {count}: table {self.table.name!r} is FIFO, so its group {self.group!r} is "
-                "processed one row at a time; use several groups to process rows concurrently"
-            )
 
     def decide(self, outcome: Outcome, delivery: Delivery[Any], policy: Policy) -> Plan[sql.SettlementAction]:
         """Translate an outcome into a settlement plan for this queue. Does no I/O.
@@ -252,7 +226,7 @@ class SqlQueue(Source[R]):
             The settlement action, and the steps before and after it.
         """
         forgiven = type(outcome) is not Ack and getattr(handle_of(delivery), "forgiven", False)
-        if forgiven and (free := uncounted(outcome, self._facts, fifo=self.table.fifo)):
+        if forgiven and (free := uncounted(outcome, self._facts)):
             return free
         plan = sql.decide(outcome, delivery, self._facts, policy)
         if plan.before and self.table.payload is None:
@@ -260,11 +234,8 @@ class SqlQueue(Source[R]):
         return plan
 
     def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[sql.SettlementAction]:
-        """Plan to return a row to the queue without using an attempt; see `links.abc.Source.postpone`.
-
-        A FIFO row gets no delay, which would reorder its group.
-        """
-        if self._facts.has_retry_after and not self.table.fifo:
+        """Plan to return a row to the queue without using an attempt; see `links.abc.Source.postpone`."""
+        if self._facts.has_retry_after:
             return sql.postpone(delay)
         if getattr(handle_of(delivery), "forgiven", False):
             return held_for_a_pause()
@@ -414,7 +385,7 @@ class SqlQueue(Source[R]):
             A source that delivers the messages when they are due, and a publisher that stores them.
 
         Raises:
-            ValueError: The table is FIFO or ordered, or lacks a writable `payload`, `headers` or `retry_after` column.
+            ValueError: The table is ordered, or lacks a writable `payload`, `headers` or `retry_after` column.
         """
         table = self.table
         where = f"Stored(queue), table {table.name!r}"
@@ -433,9 +404,8 @@ class SqlQueue(Source[R]):
                     f"{where}: column {column!r} ({role}) must not be listed in generated=(…), because the library "
                     "writes it"
                 )
-        if table.fifo or table.ordered:
-            option = "fifo" if table.fifo else "ordered"
-            raise ValueError(f"{where}: {option} must be False: a delayed message would block all later ones")
+        if table.ordered:
+            raise ValueError(f"{where}: ordered must be False: a delayed message would block all later ones")
         store = copy.copy(self)
         store._stores = True  # noqa: SLF001 -- the same class
         return store, SqlPublisher(self._database, table, self.group)

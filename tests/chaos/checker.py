@@ -592,18 +592,11 @@ def ticks_once(case):
 def order(case):
     if not case.configuration.ordered:
         return
-
-    def keeps_its_place(publish):
-        """`Backoff` delays a row whose handler has raised, and a delayed row moves behind those that are due."""
-        undelayed = (*CONCLUSIVE, "Retry", "Cancelled", None)
-        return not case.configuration.fifo or all(call.outcome in undelayed for call in case.calls(publish))
-
-    ordered = list(filter(keeps_its_place, case.confirmed))
-    for group in by_key(case, (each for each in ordered if case.history.conclusions(each.message))):
+    for group in by_key(case, (each for each in case.confirmed if case.history.conclusions(each.message))):
         for earlier, later in pairwise(group):
             if case.calls(later)[0].start < case.history.conclusions(earlier.message)[0].end:
                 yield Miss("order", "A message started before an earlier one was concluded.", later.message)
-    for group in by_key(case, ordered):
+    for group in by_key(case, case.confirmed):
         place = {each.message: number for number, each in enumerate(group)}
         for earlier, later in pairwise(message for message in case.leftovers.effects if message in place):
             if place[later] < place[earlier]:
@@ -611,7 +604,7 @@ def order(case):
 
 
 def one_holder(case):
-    """Two calls share a message, FIFO group or ordered key only if the fault has ended the first one's claim."""
+    """Two calls share a message or an ordered key only if the fault has ended the first one's claim."""
     configuration, episode = case.configuration, case.episode
     publishes = case.direct_publishes  # two copies of a message have two leases
     # A lease is renewed after a third of its length on SQL, and after at most 60% on Pub/Sub.

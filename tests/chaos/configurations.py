@@ -134,10 +134,6 @@ class Configuration:
         """Return whether a message passes through another table first, so that it may be published twice."""
         return bool(self.relay) or self.job_of(message) != self.last_job_of(message)
 
-    @property
-    def fifo(self):
-        return self.ordered and bool(self.claim) and not self.keys
-
     def key_of(self, message):
         """Return the key of a message, or None if all have that of their route."""
         keys = self.keys or self.tenants
@@ -197,13 +193,11 @@ CONFIGURATIONS = (
     Configuration("lease", SQL, claim="lease"),
     Configuration("lease-tx", SQL, claim="lease", transaction=True),
     Configuration("lease-batch", SQL, claim="lease", batch=True),
-    Configuration("lease-fifo", SQL, claim="lease", ordered=True),
     Configuration("ordered", SQL, claim="lease", ordered=True, keys=4, jobs="publish_unique"),
     Configuration("serial", SQL, claim="lease", keys=4, jobs="replace"),
     Configuration("row-lock", SQL_SERVERS, claim="row lock"),
     Configuration("row-lock-tx", SQL_SERVERS, claim="row lock", transaction=True),
     Configuration("row-lock-batch", SQL_SERVERS, claim="row lock", batch=True),
-    Configuration("row-lock-fifo-tx", SQL_SERVERS, claim="row lock", ordered=True, transaction=True),
     Configuration("advisory", SQL_SERVERS, claim="advisory lock"),
     Configuration("advisory-tx", SQL_SERVERS, claim="advisory lock", transaction=True),
     # SQLite's advisory locks allow only one process.

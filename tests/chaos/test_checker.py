@@ -26,6 +26,7 @@ pytestmark = pytest.mark.long
 CONFIGURATIONS = of_server("pubsub") | of_server("rabbitmq") | of_server("postgres")
 CONFIGURATIONS |= {each.name: each for each in JOBS}
 CONFIGURATIONS["alone"] = attrs.evolve(CONFIGURATIONS["job-trio"], name="alone", workers=("a",))
+CONFIGURATIONS["one-key"] = attrs.evolve(CONFIGURATIONS["lease-tx"], name="one-key", ordered=True, keys=1)
 CONFIGURATIONS["api-apart"] = next(each for each in limits.CONFIGURATIONS if each.name == "api-apart")
 INJECTED, HEALED, ENDED = 10.0, 50.0, 200.0
 
@@ -252,22 +253,14 @@ def test_a_crash_is_found():
     assert story.missed() == ["progress"]
 
 
-@pytest.mark.parametrize(("name", "missed"), [("lease-fifo", ["order"]), ("lease", [])])
+@pytest.mark.parametrize(("name", "missed"), [("one-key", ["order"]), ("lease", [])])
 def test_overtaking_is_found_where_order_is_promised(name, missed):
     story = Story(name)
     story.publish("first", 1)
     story.handled("second", 2)
     story.call("first", 5)
-    assert story.missed() == missed
-
-
-@pytest.mark.parametrize(("outcome", "missed"), [("DiskFull", []), ("Retry", ["order"]), (None, ["order"])])
-def test_only_a_delayed_row_may_be_overtaken(outcome, missed):
-    story = Story("lease-fifo", interrupts=("a",))
-    story.publish("first", 1)
-    story.call("first", 1.5, outcome)
-    story.handled("second", 2)
-    story.call("first", 6, attempt=2)
+    if CONFIGURATIONS[name].transaction:
+        story.server.effects.insert(0, "first")
     assert story.missed() == missed
 
 
@@ -319,7 +312,7 @@ def test_a_tick_may_be_delivered_twice_but_not_published_twice(rows, missed):
 
 
 def test_effects_out_of_order_are_found():
-    story = Story("row-lock-fifo-tx")
+    story = Story("one-key")
     story.handled("first", 1)
     story.handled("second", 2)
     story.server.effects.reverse()

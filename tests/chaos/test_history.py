@@ -41,7 +41,7 @@ def sabotage(lab):
 
 def test_a_kill_loses_nothing_but_sabotage_is_found(tmp_path):
     known = of_server("postgres")
-    configurations = {name: known[name] for name in ("lease-tx", "row-lock-fifo-tx", "inbox-pool", "breaker-batch")}
+    configurations = {name: known[name] for name in ("lease-tx", "row-lock-tx", "inbox-pool", "breaker-batch")}
     with open_backend("postgres", configurations, tmp_path) as backend, open_lab(backend, tmp_path, seed=1) as lab:
         lab.play(FAULTS["kill-before-settlement"])
         lab.play(Fault("sabotage", sabotage))

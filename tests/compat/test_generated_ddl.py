@@ -6,6 +6,9 @@ import pytest
 
 from tests.compat.generated_ddl import generate
 
+RETIRED = ("-- FIFO with leases\n", "-- FIFO with row locks\n", "-- long name\n")
+"""The recorded shapes that had `fifo=True`, which `Table` no longer takes."""
+
 
 @pytest.mark.parametrize(
     ("dialect", "recorded"),
@@ -17,4 +20,5 @@ from tests.compat.generated_ddl import generate
     ],
 )
 def test_ddl_is_unchanged_except_for_comments(dialect: str, recorded: str) -> None:
-    assert generate(dialect) == (Path(__file__).parent / "ddl" / recorded).read_text()
+    shapes = (Path(__file__).parent / "ddl" / recorded).read_text().split("\n\n")
+    assert generate(dialect) == "\n\n".join(each for each in shapes if not each.startswith(RETIRED))

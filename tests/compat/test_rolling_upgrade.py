@@ -26,7 +26,6 @@ from tests.support.sql_databases import (
     dialect_of,
     run_script,
     set_to_past,
-    uncommitted,
     url_of,
     variants,
 )
@@ -111,9 +110,9 @@ def workers(
         processes[1].stop()
 
 
-def queue(backend: Backend, *, fifo: bool = False) -> dict[str, Any]:
+def queue(backend: Backend) -> dict[str, Any]:
     """Return the arguments of `consume` for the group "g"."""
-    table = {**backend.table().roles, "fifo": fifo}
+    table = backend.table().roles
     return {"url": url_of(backend), "table": table, "strategy": backend.name.partition(" ")[2], "group": "g"}
 
 
@@ -188,38 +187,6 @@ def test_sqlite_advisory_locks_refuse_the_second_process(backend: Backend, worke
     set_to_past(backend, "retry_after")
     assert second.consume(**queue(backend)) is None
     assert second.next() == ["a", 2]
-
-
-@each_order
-@on(variants("lease", "row lock", long=()))
-def test_a_fifo_group_excludes_the_other_version(backend: Backend, workers: list[WorkerProcess]) -> None:
-    """The second row becomes the head of the group, so the claim on the first row does not itself block it."""
-    first, second = workers
-    insert = "INSERT INTO jobs (id, payload, grp) VALUES (?, ?, 'g')"
-    backend.run(insert, 2, b"held")
-    assert first.consume(**queue(backend, fifo=True)) is None
-    assert first.next() == ["held", 1]
-    backend.run(insert, 1, b"head")
-    assert second.consume(**queue(backend, fifo=True)) is None
-    assert second.next(within=SEVERAL_POLLS) is None
-    first.stop()
-    assert second.next() == ["head", 1]
-
-
-@on(variants("lease", on=SERVERS, long=()))
-async def test_fifo_lease_claims_take_the_same_lock(backend: Backend, workers: list[WorkerProcess]) -> None:
-    """A worker holds this lock only while it claims, so the test holds it instead."""
-    lock = backend.choose(
-        postgres="SELECT pg_advisory_lock(hashtextextended('jobs'::regclass::oid::text || ':g', 0))",
-        mysql="SELECT GET_LOCK(CONCAT('trio-settlement.', LEFT(SHA2(CONCAT(DATABASE(), '.jobs:g'), 256), 40)), 0)",
-    )
-    backend.tables.add(b"a", group="g")
-    with uncommitted(backend, lock):
-        for worker in workers:
-            assert worker.consume(**queue(backend, fifo=True)) is None
-            assert worker.next(within=SEVERAL_POLLS) is None
-            worker.resume()
-    await until(lambda: not backend.rows(), TIMEOUT)
 
 
 @each_order

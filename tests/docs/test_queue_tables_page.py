@@ -8,7 +8,7 @@ import pytest
 
 from actors import App, Job
 from links.errors import LinkRefused
-from links.sql import AdvisoryLock, SqlBroker, Table
+from links.sql import SqlBroker, Table
 from settlement import DeadLetter, Policy, Retry
 from settlement.sql import Finish, MoveToTable
 from tests.support.manual_pages import Page, statements
@@ -104,20 +104,6 @@ async def test_dead_at_keeps_a_dead_letter_in_place(connection, broker):
     async with app.open() as runtime:
         await until(lambda: runtime.ledger("sales").dead_lettered == 1)
     assert connection.execute("SELECT id, failed_at > 0 FROM sales").fetchall() == [(1, 1)]
-
-
-@pytest.mark.sqlite
-async def test_fifo_table_attaches_and_refuses_unsupported_options(connection, broker, caplog):
-    roles = {"payload": "body", "group": "account", "retry_after": "due", "attempt": "attempt", "locked_until": "lease"}
-    table = Table("payments", id="id", fifo=True, **roles)
-    connection.executescript(table.ddl("sqlite"))
-    async with broker.connect(), attached(broker.queue(table, group="alice")):
-        pass
-    assert caplog.records == []
-    with pytest.raises(ValueError, match="limit must be 1"):
-        broker.queue(table, group="alice", limit=2)
-    with pytest.raises(ValueError, match="put the group in the key"):
-        broker.queue(table, group="alice", claim=AdvisoryLock("alice"))
 
 
 @pytest.mark.sqlite

@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
+import attrs
 import trio
 
 from links.abc import Link, Lost, Received, Settlement
@@ -15,6 +16,16 @@ from settlement.ledger import FinalStatus
 from settlement.outcomes import Outcome
 from settlement.plans import Plan
 from settlement.sql import Finish, SettlementAction
+
+
+@attrs.define
+class Losses:
+    """Records the deliveries that a link reports as lost."""
+
+    reported: list[tuple[bytes, FinalStatus]] = attrs.Factory(list[tuple[bytes, FinalStatus]])
+
+    def __call__(self, received: Received[Any], status: FinalStatus) -> None:
+        self.reported.append((received.delivery.body, status))
 
 
 def nothing_lost(received: Received[Any], status: FinalStatus) -> None:

@@ -139,7 +139,7 @@ queue = memory.queue("orders")
 sql = SqlBroker("sqlite:///orders.db", poll_interval=0.5)
 payloads = sql.queue(Table("orders", id="id", payload="body", locked_until="lease"), claim=Lease(30.0))
 rows = sql.queue(Table("rows", id="id", locked_until="lease"))
-orders: Table[Order] = Table("orders", id="id", locked_until="lease", group="account", row=Order, fifo=True)
+orders: Table[Order] = Table("orders", id="id", locked_until="lease", group="account", row=Order)
 
 RECORDS = OutboxTable("outbox", id="id", name="name", payload="body", sent_at="sent_at")
 outbox = Outbox(RECORDS, sql, min_age=60.0)

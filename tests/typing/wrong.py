@@ -174,7 +174,7 @@ AmqpBroker("amqp://localhost", password=5)  # wrong
 Table("orders", payload="body")  # wrong
 Table("orders", id="id", payload="body", row=Order)  # wrong
 Table("orders", id="id", row=Order(1))  # wrong
-Table("orders", id="id", group="account", fifo="yes")  # wrong
+Table("orders", id="id", group="account", ordered="yes")  # wrong
 
 
 def one_argument(delivery: Delivery[Any]) -> Retry:

@@ -148,10 +148,7 @@ class _Part:
 
 def _row_lock(operation: Waiting) -> Hashable:
     """Identify the lock that an operation has met, if its table was not locked."""
-    lane = operation.lane
-    if lane.ordered:  # the table's later operations must stay behind it
-        return "the order of", lane.table
-    return lane.row or operation
+    return operation.lane.row or operation
 
 
 def _time_blocked(operation: Waiting, now: float) -> float:
@@ -395,14 +392,10 @@ class Scheduler(Generic[W]):
 
         groups: dict[Hashable, list[W]] = {}
         sharing_keys: set[Hashable] = set()
-        left_behind: set[str | None] = set()
-        """The tables that have a ready operation which does not join this batch."""
         room_for_settlements = self._most_settlements()
 
         def joins(lane: Lane) -> bool:
             if lane.parallel and not room_for_settlements:
-                return False
-            if lane.ordered and lane.table in left_behind:
                 return False
             if lane.table != first.lane.table and (apart or lane.table in self._apart_until):
                 return False
@@ -424,8 +417,6 @@ class Scheduler(Generic[W]):
                 count += 1
                 if count == MAX_OPERATIONS:
                     break
-            else:
-                left_behind.add(lane.table)
         return [*groups.values()]
 
     # --- locks

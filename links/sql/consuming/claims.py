@@ -57,7 +57,7 @@ class ClaimResult(NamedTuple):
         failed: By id, why other rows could not be claimed.
         complete: Whether it has seen every row that is due.
         waited: The seconds for which those rows have made it wait for locks.
-        missed_head: Identifies the head of a FIFO group or a key that is ready, but was not claimed. The id is first.
+        missed_head: Identifies the head of a key that is ready, but was not claimed. The id is first.
         again_in: After how many seconds to claim again, if it has left a part of the table for later.
     """
 

@@ -76,12 +76,6 @@ def _check_combination(custom: Mapping[str, str], claim: ClaimStrategy, table: T
         )
     if "fetch" in custom and "claim" not in custom:
         raise ValueError("custom['fetch'] needs custom['claim'] as well: it reads the rows whose ids the claim returns")
-    for event in ("claim", "extend"):
-        if event in custom and table.fifo:
-            raise ValueError(
-                f"custom[{event!r}] is not supported for the FIFO table {table.name!r}, whose order depends on the "
-                "built-in statements; remove the statement, or remove fifo=True from Table(…)"
-            )
     if "claim" in custom and table.fair:
         raise ValueError(
             f"custom['claim'] is not supported for the fair table {table.name!r}, whose turns depend on the built-in "

@@ -63,8 +63,7 @@ class SqlLink(Link[R]):
         self.name = context.spec.subscription
         self._schedule = context.schedule
         self.aside = SetAside(context.store, context.schedule, self)
-        table = context.spec.table
-        self._locked_head = LockedHead(context.spec, self) if table.fifo or table.ordered else None
+        self._locked_head = LockedHead(context.spec, self) if context.spec.table.ordered else None
         self._stopped = False
         self._stalled = set[Any]()
         """The operations, as `_running` identifies them, for which the link is reported as waiting."""

@@ -47,11 +47,11 @@ def held_for_a_pause() -> Plan[SettlementAction]:
     return attrs.evolve(release, before=(Wait(PAUSE),), instead=release.verb)
 
 
-def uncounted(outcome: Outcome, facts: Facts, *, fifo: bool) -> Plan[SettlementAction] | None:
+def uncounted(outcome: Outcome, facts: Facts) -> Plan[SettlementAction] | None:
     """Plan a retry that uses no attempt. Any other outcome, or a custom statement, is the application's decision."""
     if not isinstance(outcome, Retry | RetryAfter) or facts.custom.keys() & {"retry", "retry_after"}:
         return None
-    if not facts.has_retry_after or (fifo and isinstance(outcome, Retry)):  # the row must keep its place
+    if not facts.has_retry_after:
         return held_for_a_pause()
     if isinstance(outcome, RetryAfter):
         return postpone(outcome.delay or PAUSE)

@@ -9,13 +9,11 @@ from typing import Any, NamedTuple
 
 from links.sql.consuming.claims import Candidate, Candidates, ClaimRequest, ClaimResult, ClaimSearch
 from links.sql.consuming.custom import custom_claim
-from links.sql.consuming.locked_head import find_missed_head
 from links.sql.consuming.merged_poll import MergedPoll, poll_groups
 from links.sql.leases.store import LeaseStore
 from links.sql.model.codec import ClaimedRow, Token, body_of
 from links.sql.model.operation import Merged, Operation
 from links.sql.model.session import NoRowsAffected, Postponed, Session, StatementFailed
-from links.sql.model.timing import TIMING
 from links.sql.schemas.prepared import retrying
 from settlement.sql import SettlementAction
 
@@ -58,7 +56,6 @@ class Claim(Operation):
     def __init__(self, store: LeaseStore[Any, Any], request: ClaimRequest) -> None:
         self.store = store
         self.search = ClaimSearch(store, request)
-        self._missed_head: Sequence[Any] | None = None
         self._again_in: float | None = None
         self.merged_poll: MergedPoll | None = None
         """The broker's query for polling several queues at once, if this claim may be merged with other tables'."""
@@ -67,9 +64,7 @@ class Claim(Operation):
     def result(self) -> ClaimResult:
         """The rows that the claim has leased so far, and what else it has learned about the queue."""
         result = self.search.result
-        if self._missed_head is None and self._again_in is None:
-            return result
-        return result._replace(missed_head=self._missed_head, again_in=self._again_in)
+        return result if self._again_in is None else result._replace(again_in=self._again_in)
 
     def reset(self) -> None:
         self.search.rows = []
@@ -97,8 +92,6 @@ class Claim(Operation):
         await retrying(session, partial(claim, session), queue)
         if search.complete:
             await queue.check_data(session)
-            if not search.rows:
-                self._missed_head = await find_missed_head(session, queue, search.rest)
 
     async def run_with_settlement(
         self, session: Session, actions: Sequence[SettlementAction], tokens: Sequence[Token]
@@ -166,10 +159,4 @@ class Claim(Operation):
         return await self._lease(session, ClaimRequest(1, self.search.request.held), candidate.id)
 
     async def _lease(self, session: Session, request: ClaimRequest, only: Any = None) -> ClaimResult:
-        """Run the dialect's claim, and repeat it a few times while another consumer has locked the FIFO group."""
-        for pause in (0.0, *TIMING.fifo_guard):
-            if pause:
-                await session.sleep(pause)
-            if (found := await self.store.claim(session, request, only)) is not None:
-                return leased(found, request.limit)
-        return ClaimResult(complete=True)
+        return leased(await self.store.claim(session, request, only), request.limit)

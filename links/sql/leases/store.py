@@ -106,11 +106,10 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
         return queue.statements.schema.location, queue.group
 
     @abstractmethod
-    async def claim(self, session: N, request: ClaimRequest, only: Any = None) -> list[ClaimedRow] | None:
+    async def claim(self, session: N, request: ClaimRequest, only: Any = None) -> list[ClaimedRow]:
         """Lease rows in queue order, or `only` the row with that id.
 
-        A row whose lease a trigger prevented is returned with `until=None`. Returns None if another claim holds the
-        guard of the FIFO group.
+        A row whose lease a trigger prevented is returned with `until=None`.
         """
 
     @abstractmethod
@@ -186,7 +185,7 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
 
     @abstractmethod
     async def extend(self, session: N, tokens: Sequence[Token]) -> dict[int, Token]:
-        """Renew leases, and return the new tokens. Skip expired FIFO leases, whose group may have moved on."""
+        """Renew leases, and return the new tokens."""
 
     def lock_statement(self, tokens: Sequence[Token]) -> Query:
         """Return the statement that locks these leased rows, except those that another transaction has locked."""
@@ -211,7 +210,6 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
         return {Token(row_id, until, attempt): bool(live) for row_id, until, attempt, live in result.rows}
 
     async def held(self, session: N, tokens: Sequence[Token]) -> list[int]:
-        """Return the rows that still have these tokens. An expired FIFO lease does not count."""
+        """Return the rows that still have these tokens."""
         stored = await self.stored(session, [token.id for token in tokens])
-        fifo = self.queue.table.fifo
-        return [index for index, token in enumerate(tokens) if token in stored and (stored[token] or not fifo)]
+        return [index for index, token in enumerate(tokens) if token in stored]

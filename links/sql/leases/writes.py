@@ -536,8 +536,7 @@ class Extend(_RowOperation):
 
     async def run(self, session: Session) -> None:
         await super().run(session)
-        # An expired FIFO lease is reported as lost, but its group cannot move on while the row is locked.
-        missed = [each for each in self._in_transaction if isinstance(self.results[each], RowLocked | LeaseLost)]
+        missed = [each for each in self._in_transaction if isinstance(self.results[each], RowLocked)]
         if not missed:
             return
 

@@ -168,8 +168,8 @@ class LockClaim(ABC):
                     brief_waits = queue.statements.schema.has_side_effects or not batchable(actions)
                 progress.verdicts.update((row, Blocked(_BLOCKED)) for row in locked)
 
-        # A separate claim is needed to refresh the schema, take a guard or run a custom statement.
-        if dirty or progress.verdicts or not queue.fresh or queue.table.fifo or "claim" in queue.spec.custom:
+        # A separate claim is needed to refresh the schema or to run a custom statement.
+        if dirty or progress.verdicts or not queue.fresh or "claim" in queue.spec.custom:
             then = None
         await self._settle(progress, then, brief_waits=brief_waits)
 

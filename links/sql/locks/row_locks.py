@@ -11,7 +11,6 @@ from typing import Any, Final, Generic, TypeVar
 from links.errors import LinkError, NotApplied
 from links.sql.consuming.claims import ClaimRequest, ClaimResult
 from links.sql.consuming.custom import custom_claim
-from links.sql.consuming.locked_head import find_missed_head
 from links.sql.consuming.store import QueueStore
 from links.sql.consuming.verdicts import lock_lost
 from links.sql.locks.claims import LockClaim, apply_actions, batchable
@@ -20,7 +19,6 @@ from links.sql.model.bad_rows import isolate
 from links.sql.model.codec import ClaimedRow
 from links.sql.model.session import Failure, Result, Session, SessionError, Statement, StatementFailed
 from links.sql.model.statements import Statements
-from links.sql.model.timing import TIMING
 from links.sql.schemas.prepared import PreparedQueue
 
 N = TypeVar("N", bound=Session)
@@ -30,10 +28,7 @@ _ROLLED_BACK: Final = "the transaction was rolled back and the message will be r
 
 
 class RowLockStore(QueueStore[Q], ABC, Generic[N, Q]):
-    """A dialect's row lock primitives for one queue.
-
-    A FIFO claim first takes its group's *guard*, a lock that it holds until the claim ends.
-    """
+    """A dialect's row lock primitives for one queue."""
 
     def __init__(self, queue: PreparedQueue[Q], isolation: str) -> None:
         super().__init__(queue)
@@ -41,20 +36,16 @@ class RowLockStore(QueueStore[Q], ABC, Generic[N, Q]):
 
     @abstractmethod
     def begin(self) -> Sequence[Statement]:
-        """Return the statements that begin a claim's transaction, and may lock its FIFO group until that ends."""
-
-    def end(self) -> Sequence[Statement]:
-        """Return the statements that unlock a claim's FIFO group, if that lock outlasts the transaction."""
-        return ()
+        """Return the statements that begin a claim's transaction."""
 
     def select(self, session: N, request: ClaimRequest) -> Statement:
         """Return the statement that locks the next rows."""
         parameters = {"group": self.queue.group, "limit": request.limit, "skip": request.excluded()}
         return self.queue.statements.lock_next, parameters
 
-    @abstractmethod
-    async def acquire(self, session: N, request: ClaimRequest) -> Result | None:
-        """Begin a transaction and lock the next rows. Returns None if another claim has locked their FIFO group."""
+    async def acquire(self, session: N, request: ClaimRequest) -> Result:
+        """Begin a transaction and lock the next rows."""
+        return (await session.batch(*self.begin(), self.select(session, request)))[-1]
 
 
 class RowLockClaim(LockClaim):
@@ -79,25 +70,19 @@ class RowLockClaim(LockClaim):
             if not found.rows:
                 await self._end()
             return found
-        for pause in (0.0, *TIMING.fifo_row_lock):
-            if pause:
-                await session.sleep(pause)
-            statements = self._queue.statements
-            if (result := await self._store.acquire(session, request)) is not None:
-                return await self._claimed(statements, result, request)
-            await session.rollback()
-        return ClaimResult()
+        statements = self._queue.statements
+        return await self._claimed(statements, await self._store.acquire(session, request))
 
-    async def _claimed(self, statements: Statements[Any], result: Result, request: ClaimRequest) -> ClaimResult:
+    async def _claimed(self, statements: Statements[Any], result: Result) -> ClaimResult:
         if statements is not self._queue.statements:  # another connection has refreshed the schema meanwhile
             raise StatementFailed("the table was altered during the claim", Failure.SCHEMA_CHANGED)
         if result.rows:
             return ClaimResult([statements.row(values) for values in result.rows])
         await self._end()
-        return ClaimResult(complete=True, missed_head=await find_missed_head(self._session, self._queue, request))
+        return ClaimResult(complete=True)
 
     async def _end(self) -> None:
-        await self._session.rollback(*self._store.end())
+        await self._session.rollback()
 
     async def resume(self, over: Sequence[ClaimedRow], rest: Sequence[ClaimedRow]) -> Sequence[ClaimedRow]:
         session = self._session
@@ -165,7 +150,7 @@ class RowLockClaim(LockClaim):
             else:
                 claim = [*self._store.begin(), self._store.select(session, then)]
                 _, results = await self._commit(progress, actions, writes, claim)
-                progress.claimed = await self._claimed(statements, results[-1], then)
+                progress.claimed = await self._claimed(statements, results[-1])
         except StatementFailed as error:
             if not progress.open:  # what has failed has followed the COMMIT
                 raise
@@ -230,7 +215,7 @@ class RowLockClaim(LockClaim):
         self, progress: Progress, settled: Iterable[ClaimedRow], writes: Sequence[Statement], rest: Sequence[ClaimedRow]
     ) -> None:
         """Commit the settlement of some rows, and lock the `rest` of their claim again in the same round trip."""
-        after = self._relock(rest) if rest else self._store.end()
+        after = self._relock(rest) if rest else ()
         _, results = await self._commit(progress, settled, writes, after)
         if rest:
             lost = _not_relocked(rest, results)

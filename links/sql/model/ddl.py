@@ -108,13 +108,10 @@ def _end_marks(roles: Mapping[str, str]) -> list[str]:
     return [roles[role] for role in ("processed_at", "dead_at") if role in roles]
 
 
-def lease_index(roles: Mapping[str, str], *, per_key: bool = True) -> IndexSpec:
-    """Return the index that finds the leased rows of a key, or of a FIFO group."""
-    comment = "lets a FIFO claim check whether a row of its group is in flight"
-    equal = [roles["group"]] if "group" in roles else []
-    if per_key:
-        comment = "finds the rows of a key that are in flight"
-        equal = [*equal, roles["partition_key"]]
+def lease_index(roles: Mapping[str, str]) -> IndexSpec:
+    """Return the index that finds the leased rows of a key."""
+    comment = "finds the rows of a key that are in flight"
+    equal = [roles[role] for role in ("group", "partition_key") if role in roles]
     return IndexSpec("in_work", comment, equal, [roles["locked_until"]], (), "IS NOT NULL")
 
 
@@ -131,12 +128,12 @@ def turn_index(roles: Mapping[str, str]) -> IndexSpec:
 
 
 def order_indexes(table: Table[Any], order: Sequence[str]) -> list[IndexSpec]:
-    """Return the indexes that `fifo`, `ordered` or `fair` needs besides `claim_index`."""
+    """Return the indexes that `ordered` or `fair` needs besides `claim_index`."""
     roles = table.roles
     if table.fair:
         return [turn_index(roles), lease_index(roles)]
     if not table.ordered:
-        return [lease_index(roles, per_key=False)] if table.fifo and table.locked_until else []
+        return []
     due = claim_index(roles, order)
     keyless = IndexSpec("no_key", "rows without a key", due.equal, [*due.tested, roles["partition_key"]], order)
     indexes = [key_index(roles), lease_index(roles)]
@@ -168,8 +165,6 @@ class Ddl(ABC):
     """The SQL column declaration for each role of a `Table`."""
     id_types: ClassVar[Mapping[str, str]]
     """The declaration of the id column for each value of `Table.id_type` other than "integer"."""
-    fifo_types: ClassVar[Mapping[str, str]] = {}
-    """The column declarations, by role, that differ in a FIFO table."""
     exact_text: ClassVar[str]
     """The declaration of an inbox's consumer and message id, which are compared byte for byte."""
     limit_types: ClassVar[Mapping[str, str]]
@@ -249,7 +244,7 @@ class Ddl(ABC):
         return self.statements(self._dead_letter_layout(table, name, self._queue_columns(table)))
 
     def _queue_columns(self, table: Table[Any]) -> list[ColumnLayout]:
-        types = {**self.types, **(self.fifo_types if table.fifo else {})}
+        types = dict(self.types)
         if table.id_type != "integer":
             types["id"] = self.id_types[table.id_type]
         return self._columns(table.roles, types, generated=table.id_type == "integer")

@@ -19,7 +19,6 @@ class Lane(NamedTuple):
             failed there continues with its next key, or alone.
         sharing_key: If it can share a transaction with other operations, what identifies the rows that it may lock.
             Operations with equal keys get different transactions, because no lock would keep them apart in one.
-        ordered: Whether it must not overtake the table's other operations.
         overlaps: Whether two such operations are worth an extra connection, so that the server works on one while the
             other's result is read.
         parallel: Whether it is worth another connection while other tables are being served.
@@ -31,7 +30,6 @@ class Lane(NamedTuple):
     max_connections: int = 1
     merge_keys: tuple[Hashable, ...] = ()
     sharing_key: Hashable = None
-    ordered: bool = False
     overlaps: bool = False
     parallel: bool = False
     may_only_read: bool = False

@@ -223,15 +223,10 @@ class Statements(ABC, Generic[S]):
         In an ordered or fair table, these are the rows without a key.
         """
         keyless = f"{self.keys.key.sql} IS NULL" if self.keys else None
-        source = f"FROM {self.schema.sql} AS j"
         where = all_of(self.claimable, keyless, self.not_skipped, *conditions)
         if ranges := self._priority_ranges(self.due):
             return self._in_ranges(ranges, where, lock)
-        if not self.table.fifo:
-            return self._first(where, lock)
-        # Select the head by id: skipping a locked head would return the row after it.
-        head = f"SELECT {self.id.ref} {source}{self.index_hint} WHERE {self.unfinished} {self.order_by} LIMIT 1"
-        return f"{source} WHERE {self.id.ref} = ({head}) AND {where} LIMIT %(limit)s{lock}"
+        return self._first(where, lock)
 
     def _priority_ranges(self, due: str = "") -> list[str]:
         """Return conditions that divide the priorities into ranges, one for each priority with many future rows.
@@ -273,14 +268,6 @@ class Statements(ABC, Generic[S]):
         return f"SELECT {self.id.as_id} {self.next_rows()}"
 
     @cached_property
-    def ready_head(self) -> str:
-        """The query for the id and attempt of a FIFO group's first row, if it is claimable and no row is leased."""
-        idle = ""
-        if self.locked_until:  # for NOT EXISTS, a planner may scan the table in the hope of an early match
-            idle = f"(SELECT COUNT(*) FROM {self.schema.sql} AS j WHERE {self.unfinished} AND {self.unexpired}) = 0"
-        return f"SELECT {self.id.as_id}, {self.stored_attempt} {self.next_rows(idle)}"
-
-    @cached_property
     def peek(self) -> str:
         """A query that takes no locks, and returns a row if a claim may find one."""
         return cast("str", self.keys.peek) if self.keys else self.candidates
@@ -296,13 +283,10 @@ class Statements(ABC, Generic[S]):
         first = f"ORDER BY {column.ref} LIMIT 16"
         return [f"{select} WHERE {all_of(each, where)} {first}" for each in self._priority_ranges() or [""]]
 
-    guarded = ""
-    """A condition that holds if the transaction has locked its FIFO group. Empty if that is checked separately."""
-
     @cached_property
     def lock_next(self) -> str:
         """The query that locks and reads the next claimable rows."""
-        return f"SELECT {', '.join(self.selected())} {self.next_rows(self.guarded, lock=self.claim_lock)}"
+        return f"SELECT {', '.join(self.selected())} {self.next_rows(lock=self.claim_lock)}"
 
     @property
     def settle_lock(self) -> str:
@@ -317,7 +301,7 @@ class Statements(ABC, Generic[S]):
     @cached_property
     def relock(self) -> str:
         """Lock the rows `ids` that are still claimable, and select each id with its next attempt."""
-        where = all_of(self.by_ids, self.claimable, self.guarded)
+        where = all_of(self.by_ids, self.claimable)
         return f"SELECT {self.id.as_id}, {self.next_attempt} FROM {self.schema.sql} AS j WHERE {where}{self.claim_lock}"
 
     @property
@@ -622,7 +606,7 @@ class Statements(ABC, Generic[S]):
         """Return parameters with which any of the statements can be planned, and affects no rows of the queue."""
         nulls = dict.fromkeys(("id", "group", "to", "token", "until", "attempt", "delay", "key"))
         next_time = {"moved_key": "", "steps": 0.0, "earliest": 0.0}  # Their columns cannot be NULL.
-        return {**nulls, **next_time, "ids": [], "skip": [], "held": [], "limit": 0, "lease": 1}
+        return {**nulls, **next_time, "ids": [], "skip": [], "limit": 0, "lease": 1}
 
 
 def key_columns(table: Table[Any]) -> list[str]:

@@ -99,10 +99,6 @@ class Timing:
     """How long an ack that carries a handler's writes waits for the lock on its leased row."""
     locked_row: Sequence[float] = (0.001, 0.004, 0.016)
     """Pauses between attempts to write a claimed row. Other consumers' claims briefly lock each row they visit."""
-    fifo_guard: Sequence[float] = (0.001, 0.002, 0.004, 0.008, 0.016)
-    """Pauses between attempts to lock a FIFO group under leases, where another consumer locks it only to claim."""
-    fifo_row_lock: Sequence[float] = (0.005,)
-    """Pauses between attempts to lock a FIFO group under row locks, where it stays locked while a handler runs."""
 
     # --- Skipping rows that fail
 

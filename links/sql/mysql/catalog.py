@@ -270,16 +270,11 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
                 inexact[name] = f"is {column.declared}"
         return inexact
 
-    def column_problem(self, schema: MysqlSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
+    def column_problem(self, schema: MysqlSchema, role: str, column: str) -> str | None:
         found = schema[column]
         remedy = f"declare it {self.advice[role]}"
         if role == "member_of" and not _is_exact_text(found):
             return f"is {found.declared}, so the names of different sets can count as equal; {remedy}"
-        if role == "group" and fifo and found.folds:
-            return (
-                "has a collation that can treat different names as equal, but FIFO groups need exact comparison; "
-                f"{remedy}"
-            )
         if ROLES[role].is_time and role != "dead_since" and found.on_update:  # The library never writes `dead_since`.
             return f"has ON UPDATE CURRENT_TIMESTAMP, so every write to the row would overwrite it; {remedy}"
         local = found.base_type == "datetime" and not found.time.stored and _LOCAL_TIME.search(found.default or "")

@@ -11,9 +11,8 @@ a transaction, reads the tokens of 7 and 8, and locks the due rows 9 and 10. Ano
 meanwhile, so its token differs. The second round trip finishes 7, leases 9 and 10, and commits. The result has the
 index 0, for the row that was changed, and the rows 9 and 10.
 
-A *guard* is a named lock (GET_LOCK) on a FIFO group, or on a key that is ordered or has a limit. If another consumer
-has a FIFO group's guard, the claim returns None instead of no rows. Named locks outlast transactions, so every path
-must release them explicitly. The advisory strategy holds one for each claimed row.
+A *guard* is a named lock (GET_LOCK) on a key that is ordered or has a limit. Named locks outlast transactions, so every
+path must release them explicitly. The advisory strategy holds one for each claimed row.
 """
 
 from __future__ import annotations
@@ -126,9 +125,8 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
 
         Two groups that a collation takes for equal must not share, or both claims would select the same rows.
         """
-        table = self.queue.table
         group = self.queue.group or ""
-        if table.fifo or table.ordered:  # their claims release named locks after the commit
+        if self.queue.table.ordered:  # its claims release named locks after the commit
             return None
         if super().sharing_key is None or not (group.isascii() and group.isprintable()):
             return None
@@ -171,29 +169,13 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
                     row.until = row.attempt = None
         return settled, rows if claim else None
 
-    async def claim(self, session: MysqlSession, request: ClaimRequest, only: Any = None) -> list[ClaimedRow] | None:
+    async def claim(self, session: MysqlSession, request: ClaimRequest, only: Any = None) -> list[ClaimedRow]:
         statements = self.queue.statements
-        fifo = self.queue.table.fifo
-        if fifo and (await session.execute(*statements.take_guard)).value != 1:
-            return None
-        try:
-            async with _TwoTrips(session, no_wait=self._no_wait) as trips:
-                if fifo:  # claim nothing while a row of the group is leased or held; lock expired ones against renewal
-                    group = self._parameters(held=[*request.held])
-                    leased, expired = await trips.read(
-                        (statements.count_leased, group), (statements.lock_expired, group)
-                    )
-                    if leased.value != len(expired.rows):
-                        return []
-                sql = statements.claim if only is None else statements.claim_one
-                (found,) = await trips.read(
-                    (sql, self._parameters(limit=request.limit, skip=request.excluded(), id=only))
-                )
-                _, rows = await self._commit(trips, [], {}, found)
-                return rows
-        finally:
-            if fifo:
-                await session.rollback(statements.release_guard)  # noqa: ASYNC102 -- runs in a thread
+        sql = statements.claim if only is None else statements.claim_one
+        async with _TwoTrips(session, no_wait=self._no_wait) as trips:
+            (found,) = await trips.read((sql, self._parameters(limit=request.limit, skip=request.excluded(), id=only)))
+            _, rows = await self._commit(trips, [], {}, found)
+            return rows or []
 
     async def claim_heads(self, session: MysqlSession, heads: Mapping[Any, Any], request: ClaimRequest) -> HeadsClaimed:
         """Lock keys of an ordered table, and lease the next row of each. `heads` maps row ids to their keys.
@@ -292,7 +274,7 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
     ) -> tuple[Collection[int], list[ClaimedRow] | None]:
         statements = self.queue.statements
         reads = [self.lock_statement(tokens)]
-        if request is not None and not self.queue.table.fifo:
+        if request is not None:
             reads.append((statements.claim, self._parameters(limit=request.limit, skip=request.excluded())))
         async with _TwoTrips(session, no_wait=self._no_wait) as trips:
             locked, *claim = await trips.read(*reads)
@@ -302,13 +284,11 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
 
     async def extend(self, session: MysqlSession, tokens: Sequence[Token]) -> dict[int, Token]:
         statements = self.queue.statements
-        fifo = self.queue.table.fifo
         async with _TwoTrips(session, no_wait=self._no_wait) as trips:
             (locked,) = await trips.read(
                 (statements.lock_to_extend, self._parameters(ids=[each.id for each in tokens]))
             )
-            # An expired FIFO lease is not renewed, because its group may have moved on.
-            expiries = {Token(*token): until for *token, unexpired, until in locked.rows if unexpired or not fifo}
+            expiries = {Token(*token): until for *token, until in locked.rows}
             renewed = {
                 index: token._replace(until=expiries[token]) for index, token in enumerate(tokens) if token in expiries
             }
@@ -328,19 +308,11 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
 
 
 class MysqlRowLocks(RowLockStore[MysqlSession, MysqlStatements]):
-    """Claims rows with row locks on MySQL. A FIFO group is locked with a named lock, which outlasts the transaction."""
+    """Claims rows with row locks on MySQL."""
 
     def begin(self) -> Sequence[Statement]:
         level = [] if self.isolation == "READ COMMITTED" else [f"SET TRANSACTION ISOLATION LEVEL {self.isolation}"]
         return [*level, MysqlSession.begin]
-
-    def end(self) -> Sequence[Statement]:
-        return [self.queue.statements.release_guard] if self.queue.table.fifo else ()
-
-    async def acquire(self, session: MysqlSession, request: ClaimRequest) -> Result | None:
-        if self.queue.table.fifo and (await session.execute(*self.queue.statements.take_guard)).value != 1:
-            return None
-        return (await session.batch(*self.begin(), self.select(session, request)))[-1]
 
 
 class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):

@@ -287,17 +287,6 @@ class MysqlStatements(Statements[MysqlSchema]):
         if self.dead_at:  # dead letters are few, so the index need not exclude them
             needed -= 1
         self.index_is_selective = leading >= needed
-        guard = self._lock_name("%(group)s")
-        self.take_guard = f"SELECT GET_LOCK({guard}, 0)", {"group": spec.group}
-        self.release_guard = f"DO RELEASE_LOCK({guard})", {"group": spec.group}
-
-    def _lock_name(self, parts: str) -> str:
-        """Return SQL for the name of the lock on a group or key of the table.
-
-        All library versions must use the same name, which has at most 64 characters.
-        """
-        whole = f"CONCAT(CONVERT(DATABASE() USING utf8mb4), '.', {self.literal(self.table.name)}, ':', {parts})"
-        return f"CONCAT('trio-settlement.', LEFT(SHA2({whole}, 256), 40))"
 
     @cached_property
     def relock(self) -> str:
@@ -307,7 +296,7 @@ class MysqlStatements(Statements[MysqlSchema]):
         """
         schema = self.schema
         entry = None
-        if self._has_own_index and not self.table.fifo:
+        if self._has_own_index:
             same = all_of(self.unfinished, *(f"k.{schema[name].sql} <=> {schema[name].ref}" for name in self.order))
             entry = f"(SELECT COUNT(*) FROM {schema.sql} AS k{self.index_hint} WHERE {same}{self.claim_lock}) >= 0"
         source = f"FROM {schema.by_key(self.table.id)} WHERE {all_of(self.by_ids, self.claimable, entry)}"
@@ -352,10 +341,8 @@ class LeaseStatements(MysqlStatements):
         claim_one: Like `claim`, for the row `id`.
         take: Lease rows until `until`, and count their attempts.
         lock: Lock the rows `ids`, and select their tokens.
-        lock_to_extend: Like `lock`, also selecting `unexpired` and the expiry.
+        lock_to_extend: Like `lock`, also selecting the expiry.
         extend: Lease rows until `until`.
-        count_leased: Count the rows of a FIFO group that have a lease, expired or not.
-        lock_expired: Lock the rows of a FIFO group whose lease has expired, except for `held`.
         guard_keys: Take named locks for the keys of up to `limit` of the rows `ids`, and select those. Names are shared
             between versions.
         guard_key: Take the named lock of the `key` of a fair table. Selects 0 if another session has it, and nothing if
@@ -372,8 +359,6 @@ class LeaseStatements(MysqlStatements):
         "lock_to_extend",
         "extend",
         "read_leases",
-        "count_leased",
-        "lock_expired",
         "guard_keys",
         "claim_heads",
         "guard_key",
@@ -422,24 +407,18 @@ class LeaseStatements(MysqlStatements):
         self.extend = self.update(until)
         locked = f"FROM {schema.by_key(self.table.id)} WHERE {self.by_ids}{self.claim_lock}"
         self.lock = f"SELECT {self.token} {locked}"
-        self.lock_to_extend = f"SELECT {self.token}, {self.unexpired}, {expiry} {locked}"
-
-        self.count_leased = self.lock_expired = ""
-        if self.table.fifo:
-            leased = f"{self.unfinished} AND {self.lease.sql}"
-            self.count_leased = f"SELECT COUNT(*) FROM {schema.sql} AS j WHERE {leased} IS NOT NULL"
-            expired = f"{leased} <= {self.lease.time.now}"
-            others = all_of(expired, f"({self.id.among('held')}) IS NOT TRUE")
-            source = self._found("", others, [self.table.id])
-            self.lock_expired = f"SELECT {self.id.ref} {source} WHERE {expired}{self.claim_lock}"
+        self.lock_to_extend = f"SELECT {self.token}, {expiry} {locked}"
 
     @property
     def _key_lock_name(self) -> str:
         """SQL for the name of the lock on the key of row `j`.
 
-        Keys that are equal under the column's collation have the same weights, but for trailing spaces.
+        All library versions must use the same name, which has at most 64 characters. Keys that are equal under the
+        column's collation have the same weights, but for trailing spaces.
         """
-        return self._lock_name(f"COALESCE(%(group)s, ''), ':', HEX(WEIGHT_STRING(RTRIM({self._keys.key.ref})))")
+        key = f"COALESCE(%(group)s, ''), ':', HEX(WEIGHT_STRING(RTRIM({self._keys.key.ref})))"
+        whole = f"CONCAT(CONVERT(DATABASE() USING utf8mb4), '.', {self.literal(self.table.name)}, ':', {key})"
+        return f"CONCAT('trio-settlement.', LEFT(SHA2({whole}, 256), 40))"
 
     def headers_with_cause(self, column: Column) -> str:
         stored = column.ref

@@ -15,17 +15,15 @@ from links.sql.postgres.session import PostgresSession, temporary_session
 from links.sql.postgres.statements import (
     CTE_NAMES,
     JSON_TYPES,
-    TRANSACTION_START,
     PostgresColumn,
     PostgresSchema,
     PostgresTime,
 )
 from links.sql.schemas.catalog import NOT_UNIQUE, Catalog, Shape, composite_key_problem
 from links.sql.tables.roles import declarations
-from links.sql.tables.table import Table, defaults_of, split_name
+from links.sql.tables.table import Table, split_name
 
-_EXACT_TEXT_TYPES: Final = frozenset({"name", "text", "varchar"})
-_TEXT_TYPES: Final = _EXACT_TEXT_TYPES | JSON_TYPES | {"bpchar", "citext"}
+_TEXT_TYPES: Final = JSON_TYPES | {"bpchar", "citext", "name", "text", "varchar"}
 
 _COLUMNS = """
 SELECT a.attname, COALESCE(b.typname, t.typname), n.nspname, t.typname, t.typcategory::text,
@@ -400,7 +398,6 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
 
     async def warnings(self, session: PostgresSession, statements: Statements[PostgresSchema]) -> dict[str, str]:
         table = statements.table
-        due = statements.retry_after
         warnings = dict[str, str]()
         deletes = table.processed_at is None or statements.spec.dead_letter is not None
         hidden = await self.hidden_from(session, statements.schema)
@@ -411,12 +408,6 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
             warnings["row security"] = (
                 f"row-level security is enabled, and no policy allows this user to {' or '.join(hidden)} rows, so none "
                 f"can be {effect}; add one with CREATE POLICY, or connect as a role that has BYPASSRLS"
-            )
-        if table.fifo and due and due.default in TRANSACTION_START and due.name not in defaults_of(table):
-            warnings["order"] = (
-                f"column {due.name!r} (retry_after) defaults to the start of the transaction, so rows that your own "
-                "SQL inserts can be delivered out of order; run ALTER TABLE "
-                f"{regclass(table.name)} ALTER COLUMN {DDL.quote(due.name)} SET DEFAULT clock_timestamp();"
             )
         return warnings
 
@@ -437,9 +428,6 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
     async def default_value(self, session: PostgresSession, column: Column) -> Any:
         async with session.atomic() if session.in_transaction else nullcontext():
             return (await session.batch(f"SELECT {column.default}"))[0].value
-
-    def default_is_per_row(self, column: Column) -> bool:
-        return column.default == "clock_timestamp()"
 
     def name_problem(self, name: str) -> str | None:
         too_long = len(name.encode(errors="replace")) > MAX_NAME
@@ -490,20 +478,13 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
         typed = {name: f"is {schema[name].type}" for name in key if schema[name].base_type not in ("text", "varchar")}
         return folded | typed
 
-    def column_problem(self, schema: PostgresSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
+    def column_problem(self, schema: PostgresSchema, role: str, column: str) -> str | None:
         if role == "member_of" and (schema[column].base_type != "text" or schema[column].collation != "C"):
             return (
                 "differs from the unique keys of closing jobs in its type or collation, so its index could not find "
                 f"their members; declare it {self.advice[role]}"
             )
-        if role != "group" or not fifo:
-            return None
-        if schema[column].base_type in _EXACT_TEXT_TYPES or schema[column].labels:
-            return None
-        return (
-            f"is {schema[column].type}, which can treat different names as equal, but FIFO groups need exact "
-            f"comparison; declare it {self.advice[role]}"
-        )
+        return None
 
     async def claim_scan(self, session: PostgresSession, statements: Statements[PostgresSchema]) -> str | None:
         """Describe the needless work that a claim does for lack of an index, or return None.

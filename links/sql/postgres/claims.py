@@ -9,9 +9,8 @@ locked instead of waiting, and as much as possible travels together. The SQL is 
 * Under advisory locks, one statement tries the locks of the first rows. If it gets no row although more may be due, a
   slower statement follows that passes over the locks that are held.
 
-A *guard* is a transaction-level advisory lock on a FIFO group, or on a key that is ordered or has a limit. A statement
-before the claim tries to take it. If another consumer has a FIFO group's guard, the claim returns None
-instead of no rows.
+A *guard* is a transaction-level advisory lock on a key that is ordered or has a limit. A statement before the claim
+tries to take it.
 
 For example, `settle_and_claim` gets an ack for row 7, a delay for row 8, an ack for row 9, and a request for three
 rows. It sends three statements together: one that finishes 7 and 9, one that delays 8, and the claim. If another
@@ -133,8 +132,8 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         """The seconds of a lease, adjusted so that a column with a coarse resolution rounds the expiry up."""
         return self.duration + self.queue.statements.lease.time.bias(self.duration) / 1e6
 
-    def _claim(self, request: ClaimRequest, only: Any = None) -> list[tuple[str, Parameters]]:
-        """Return the statement that leases the next rows, or `only` one id, after any that locks the FIFO group."""
+    def _claim(self, request: ClaimRequest, only: Any = None) -> Query:
+        """Return the statement that leases the next rows, or `only` one id."""
         statements = self.queue.statements
         parameters: Parameters = {
             "group": self.queue.group,
@@ -146,19 +145,11 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         if only is None:
             claim, parameters = self._plans.dead_rows.apply(claim, parameters, request)
             claim = statements.skipping(claim, len(request.held) + len(request.skipped))
-        if not statements.guard:
-            return [(claim, parameters)]
-        return [(statements.guard, parameters), (claim, {**parameters, "held": array([*request.held])})]
+        return claim, parameters
 
-    async def _claimed(self, session: PostgresSession, results: Sequence[Result]) -> list[ClaimedRow] | None:
-        """Parse the results of a claim into rows. Returns None if another consumer has locked the FIFO group.
-
-        A row whose lease a trigger has undone gets `until=None`.
-        """
+    async def _claimed(self, session: PostgresSession, claim: Result) -> list[ClaimedRow]:
+        """Parse the result of a claim into rows. A row whose lease a trigger has undone gets `until=None`."""
         statements = self.queue.statements
-        *guard, claim = results
-        if guard and not guard[0].value:
-            return None
         rows = [statements.row(values, until) for until, *values in claim.rows]
         if rows:
             size = _size(rows, row_mode=self.queue.table.payload is None)
@@ -171,14 +162,13 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
                     row.until = None
         return rows
 
-    async def claim(self, session: PostgresSession, request: ClaimRequest, only: Any = None) -> list[ClaimedRow] | None:
+    async def claim(self, session: PostgresSession, request: ClaimRequest, only: Any = None) -> list[ClaimedRow]:
         await self._check_plans(session, request)
         claim = self._claim(request, only)
         binary = self.queue.statements.binary
-        results = await session.pipeline_after(self._update_waits(session), *claim, binary=binary)
-        most_rows = 1 if self.queue.table.fifo else request.limit
-        self._plans.busy = len(results[-1].rows) == most_rows
-        return await self._claimed(session, results)
+        (found,) = await session.pipeline_after(self._update_waits(session), claim, binary=binary)
+        self._plans.busy = len(found.rows) == request.limit
+        return await self._claimed(session, found)
 
     async def claim_heads(
         self, session: PostgresSession, heads: Mapping[Any, Any], request: ClaimRequest
@@ -189,8 +179,8 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         ids = [*heads]
         queries = self._guard_and_claim(statements.guard_keys, ids, request)
         guard, claim = await session.pipeline_after(self._update_waits(session), *queries, binary=statements.binary)
-        rows = await self._claimed(session, [claim])
-        return _heads_claimed(rows or [], ids, guard, request.limit)
+        rows = await self._claimed(session, claim)
+        return _heads_claimed(rows, ids, guard, request.limit)
 
     def _guard_and_claim(self, guard: str, ids: Sequence[Any], request: ClaimRequest) -> list[Query]:
         """Return the statement `guard`, which locks keys of an ordered table, and the claim of their next rows."""
@@ -205,7 +195,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         queries = self._claim_of_keys(wanted, request)
         binary = self.queue.statements.binary
         *guards, claim = await session.pipeline_after(self._update_waits(session), *queries, binary=binary)
-        return _keys_claimed(await self._claimed(session, [claim]) or [], wanted, guards)
+        return _keys_claimed(await self._claimed(session, claim), wanted, guards)
 
     def _claim_of_keys(self, wanted: Mapping[Any, int], request: ClaimRequest) -> list[Query]:
         """Return the statement that leases rows of some keys of a fair table, after any that locks those keys."""
@@ -279,7 +269,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
             guard, *claim = self._guard_and_claim(self.queue.statements.guard_successors, ids, request)
             guards.append(guard)
         else:
-            claim = [] if request is None else self._claim(request)
+            claim = [] if request is None else [self._claim(request)]
         _, changed, found = await self._write_between(session, guards, writes, claim)
         return changed, found
 
@@ -349,11 +339,11 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         guarded = results[len(writes.no_waiting) : len(first)]
         del results[: len(first)]
         changed: list[int] = []
-        for indexes, result in zip(writes.indexes, results, strict=False):  # the claim's results follow
+        for indexes, result in zip(writes.indexes, results, strict=False):  # the claim's result follows
             changed += map(indexes.__getitem__, _changed(result))
         if claim:
             with contextlib.suppress(StatementFailed):  # the settlement is committed; unverified leases just expire
-                return guarded, changed, await self._claimed(session, results[len(writes.statements) :])
+                return guarded, changed, await self._claimed(session, results[-1])
         return guarded, changed, None
 
     async def extend(self, session: PostgresSession, tokens: Sequence[Token]) -> dict[int, Token]:
@@ -372,7 +362,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
 
 
 class PostgresRowLocks(RowLockStore[PostgresSession, PostgresStatements]):
-    """Claims rows with row locks on PostgreSQL. A FIFO group is locked with a transaction-level advisory lock."""
+    """Claims rows with row locks on PostgreSQL."""
 
     def __init__(self, queue: PreparedQueue[PostgresStatements], isolation: str) -> None:
         super().__init__(queue, isolation)
@@ -380,9 +370,7 @@ class PostgresRowLocks(RowLockStore[PostgresSession, PostgresStatements]):
         self._plans.busy = True  # the claims that follow the first share their settlements' round trips, unchecked
 
     def begin(self) -> Sequence[Statement]:
-        begin = f"BEGIN ISOLATION LEVEL {self.isolation}"
-        guard = self.queue.statements.guard
-        return [begin, (guard, {"group": self.queue.group})] if guard else [begin]
+        return [f"BEGIN ISOLATION LEVEL {self.isolation}"]
 
     def _lock_next(self, request: ClaimRequest) -> Query:
         parameters = {"group": self.queue.group, "skip": array(request.excluded())}
@@ -395,17 +383,17 @@ class PostgresRowLocks(RowLockStore[PostgresSession, PostgresStatements]):
         discard = "DISCARD PLANS; " if self._plans.must_replan(session) else ""
         return discard + session.prepared(sql), parameters
 
-    async def acquire(self, session: PostgresSession, request: ClaimRequest) -> Result | None:
+    async def acquire(self, session: PostgresSession, request: ClaimRequest) -> Result:
         await self._plans.check(session, request)
         sql, parameters = self._lock_next(request)
         if request.large and self.queue.statements.binary:  # each connection keeps a buffer that fits its largest row
-            _, *guard = await session.batch(*self.begin())
+            await session.batch(*self.begin())
             rows = await session.execute(sql, parameters, binary=True)
         else:
             await session.prepare(sql)
-            _, *guard, rows = await session.batch(*self.begin(), self.select(session, request))
+            rows = await super().acquire(session, request)
         self._plans.busy = bool(rows.rows)
-        return None if self.queue.table.fifo and not guard[0].value else rows
+        return rows
 
 
 class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):

@@ -38,7 +38,6 @@ class PostgresDdl(Ddl):
         "payload": "bytea NOT NULL",
     }
     id_types: ClassVar[Mapping[str, str]] = {"text": "text PRIMARY KEY", "uuid": "uuid PRIMARY KEY"}
-    fifo_types: ClassVar[Mapping[str, str]] = {"retry_after": "timestamptz NOT NULL DEFAULT clock_timestamp()"}
     exact_text = 'text COLLATE "C" NOT NULL'
     limit_types: ClassVar[Mapping[str, str]] = {
         "integer": "bigint NOT NULL",

@@ -19,7 +19,7 @@ from links.sql.postgres.notifier import channel_of, notification, payload
 from links.sql.postgres.notify_gate import gated_notification
 from links.sql.postgres.session import PostgresSession
 from links.sql.postgres.shared_writes import PostgresSharedWrites
-from links.sql.postgres.statements import TRANSACTION_START, PostgresColumn, PostgresSchema, PostgresTime
+from links.sql.postgres.statements import PostgresColumn, PostgresSchema, PostgresTime
 from links.sql.tables.table import InboxColumns, Table, only_payloads_differ, split_name, time_format
 from links.sql.writing.inserter import (
     ApplicationRow,
@@ -51,14 +51,6 @@ _ARRAYS: Final[Mapping[type, str]] = {
 _BINARY: Final = (bytes, bytearray, memoryview)
 _REQUIRED: Final = "attnotnull AND NOT atthasdef AND typdefault IS NULL"
 _TEXTUAL: Final = "typcategory = 'S' OR COALESCE(NULLIF(typbasetype, 0), t.oid) IN ('json'::regtype, 'jsonb'::regtype)"
-_DEFAULT: Final = (
-    "(SELECT pg_get_expr(adbin, adrelid) FROM pg_catalog.pg_attrdef WHERE (adrelid, adnum) = (attrelid, attnum))"
-)
-_REQUIRED_IN_ORDER: Final = f"{_REQUIRED} OR {_DEFAULT} IN {TRANSACTION_START}"
-"""A catalog condition for the columns that an insert into a FIFO table must set itself.
-
-They include those whose default is the start of the transaction, which could put rows out of order.
-"""
 _NEEDS_PLAIN_NOTIFY: Final = (
     "(SELECT relhasrules FROM pg_catalog.pg_class WHERE oid = attrelid) "
     "OR NOT has_function_privilege('pg_catalog.pg_notify(text, text)', 'EXECUTE') "
@@ -262,8 +254,7 @@ class PostgresInserter(Inserter):
 
     async def _completed(self, connection: Any, row: ApplicationRow) -> ApplicationRow:
         table = row.table
-        needed = _REQUIRED_IN_ORDER if row.table.fifo else _REQUIRED
-        required = [name for name in row.omitted if await self.holds(connection, table, name, needed)]
+        required = [name for name in row.omitted if await self.holds(connection, table, name, _REQUIRED)]
         if table.payload and row.text is not None and await self.holds(connection, table, table.payload, _TEXTUAL):
             row = row.with_text()
         as_json = [dict]  # a list is an array

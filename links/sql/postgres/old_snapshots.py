@@ -9,7 +9,7 @@ start at a recent *position*: the values by which the first claimable row was so
 * A *step* looks for the first claimable row from the position, and moves the position there, at most every 0.1 s.
 
 Only a scan finds rows that have become claimable before the position: those that were retried, released or committed
-late, and more urgent ones. So FIFO, ordered and fair tables and custom claims never skip. On any table, a snapshot that
+late, and more urgent ones. So ordered and fair tables and custom claims never skip. On any table, a snapshot that
 slows claims is reported once it is 30 s old. These durations are the defaults in `Timing`.
 
 For example, a backup has run for 10 s, and the rows 1 to 20,000 were finished meanwhile. A scan reads their entries and
@@ -94,7 +94,7 @@ class UnvacuumedRows(FinishedRows):
 
     def __init__(self, queue: PreparedQueue[Any]) -> None:
         self._queue = queue
-        self._may_skip = not (queue.table.fifo or keys_take_turns(queue.table) or "claim" in queue.spec.custom)
+        self._may_skip = not (keys_take_turns(queue.table) or "claim" in queue.spec.custom)
         self._holder: _Holder | None = None
         self._skipping: PostgresStatements | None = None
         """While claims skip finished rows, the queue's statements at the latest scan.

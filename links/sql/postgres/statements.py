@@ -2,9 +2,8 @@
 
 Rows are locked FOR NO KEY UPDATE where possible, so that a handler can insert rows that refer to them.
 
-A FIFO claim is two statements in one transaction, `guard` and the claim, so that the claim's snapshot is taken after
-the guard. An earlier snapshot could miss a lease that another consumer has just committed. The same
-goes for `guard_keys` and `claim_heads`.
+A claim in an ordered table is two statements in one transaction, `guard_keys` and `claim_heads`, so that the claim's
+snapshot is taken after the guard. An earlier snapshot could miss a lease that another consumer has just committed.
 """
 
 from __future__ import annotations
@@ -33,15 +32,13 @@ from settlement.sql import CAUSE_HEADER
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 JSON_TYPES: Final = frozenset({"json", "jsonb"})
-TRANSACTION_START: Final = ("now()", "CURRENT_TIMESTAMP", "transaction_timestamp()")
-"""The column defaults that give the time at which the transaction began."""
 _ROUND_TRIP_TYPES: Final = frozenset({"bpchar", "bytea", "int2", "int4", "int8", "text", "uuid", "varchar"})
 """The column types whose values are unchanged by being read into Python and bound again.
 
 Ids of other types are read as text, because Python's types cannot hold all of their values.
 """
 CTE_NAMES: Final = frozenset(
-    {"copied", "due", "expired", "first", "held", "leased", "mine", "moved", "numbered", "taken", "tried", "walk"}
+    {"copied", "due", "first", "held", "leased", "mine", "moved", "numbered", "taken", "tried", "walk"}
 )
 """The names of the statements' WITH queries. They would hide a table of that name, so it is named with its schema."""
 _MANY_IDS: Final = 200
@@ -54,8 +51,6 @@ _MAX_AHEAD: Final = 1e11
 """The furthest that a computed time lies in the future, in seconds: about 3,000 years."""
 _MAX_BACK: Final = 3e10
 """The furthest that a computed time lies in the past, in seconds: about 1,000 years."""
-_GUARD_SETTING: Final = "trio_settlement.guard"
-"""The transaction-local setting that tells a claim whether the previous statement has locked its FIFO group."""
 _HEADS_SETTING: Final = "trio_settlement.heads"
 """The transaction-local setting that tells a claim the ids of the rows whose keys the previous statement locked."""
 _GUARD_PAUSES: Final = (0.001, 0.001, 0.002)
@@ -277,10 +272,8 @@ def _from_text(expression: str, column: Column) -> str:
 class PostgresStatements(Statements[PostgresSchema]):
     """A queue's SQL for the row lock strategy on PostgreSQL, and the base class for the other strategies."""
 
-    checked: Sequence[str] = ("guard", "lock_next", "relock")
+    checked: Sequence[str] = ("lock_next", "relock")
     claim_lock = " FOR NO KEY UPDATE OF j SKIP LOCKED"
-    guard = ""
-    """The query that tries to lock a FIFO group until the transaction ends. All library versions use its lock key."""
 
     def __init__(self, spec: QueueSpec, schema: PostgresSchema) -> None:
         super().__init__(spec, schema)
@@ -293,10 +286,7 @@ class PostgresStatements(Statements[PostgresSchema]):
         """Whether claims can be read in binary format. As text, a bytea takes twice its size."""
         name = schema.sql.replace("'", "''")
         group = " || ':' || %(group)s::text" if self.group else ""
-        key = self._queue_hash = f"hashtextextended('{name}'::regclass::oid::text{group}, 0)"
-        if self.table.fifo:
-            self.guard = f"SELECT set_config('{_GUARD_SETTING}', pg_try_advisory_xact_lock({key})::text, true) = 'true'"
-            self.guarded = f"current_setting('{_GUARD_SETTING}', true) = 'true'"
+        self._queue_hash = f"hashtextextended('{name}'::regclass::oid::text{group}, 0)"
 
     @property
     def settle_lock(self) -> str:
@@ -430,7 +420,6 @@ class LeaseStatements(PostgresStatements):
     """
 
     checked = (
-        "guard",
         "claim",
         "claim_one",
         "guard_keys",
@@ -481,14 +470,15 @@ class LeaseStatements(PostgresStatements):
                 self.guard_limited = self._guard_limited()
                 self.claim_keys = self._claim_limited(spec.key_limit)
 
-        self.claim = self._claim()
-        self.claim_one = self._claim(f"{self.id.ref} = {self.id.bound('id')}")
+        self.claim = self._lease_rows(self.next_rows(lock=self.claim_lock))
+        has_id = f"{self.id.ref} = {self.id.bound('id')}"
+        self.claim_one = self._lease_rows(self.next_rows(has_id, lock=self.claim_lock))
         self.lock = f"{self._held('UPDATE')} SELECT n, true FROM held"
         written = f"{lease.ref} <> held.token"  # unless a trigger has undone the change
         if not lease.time.precise:  # a rounded expiry may already be late enough
             written += f" OR {lease.ref} >= {self._time.from_now('%(lease)s', 'statement_timestamp()')}"
         renewed = f"CASE WHEN {written} THEN {self._new_token} END"
-        self.extend = self._update(self._renew, renewed, live if self.table.fifo else "")
+        self.extend = self._update(self._renew, renewed)
         # The queue's other work waits for a custom statement, so that must not wait long for a lock.
         self.expiry = f"SELECT {lease.time.exact(expiry)}, set_config('lock_timeout', '1s', true)"
 
@@ -582,28 +572,15 @@ class LeaseStatements(PostgresStatements):
             f"SET {LIMIT_NEXT_AT} = GREATEST(l.{LIMIT_NEXT_AT}, {earliest}) + ({steps}))"
         )
 
-    def _claim(self, *conditions: str) -> str:
-        table = self.schema.sql
-        expired = ""
-        if self.table.fifo:
-            # Claim nothing while a row of the group is leased or `held`. Lock the expired ones against renewal.
-            leased = f"FROM {table} j WHERE {self.unfinished} AND {self.lease.ref}"
-            expired = (
-                f"expired AS MATERIALIZED (SELECT {self.id.ref} {leased} <= {self.lease.time.now} "
-                f"AND NOT ({self.id.among('held')}){self.claim_lock}), "
-            )
-            conditions += (self.guarded, f"(SELECT count(*) {leased} IS NOT NULL) = (SELECT count(*) FROM expired)")
-        return self._lease_rows(self.next_rows(*conditions, lock=self.claim_lock), expired)
-
-    def _lease_rows(self, source: str, cte: str = "", *, also: str = "") -> str:
+    def _lease_rows(self, source: str, *, also: str = "") -> str:
         """Lease the rows that `source` locks for `lease` seconds, and return the token and `selected` of each.
 
-        `cte` precedes the statement's own CTEs, and `also` follows them.
+        `also` follows the statement's own CTEs.
         """
         table = self.schema.sql
         inner, outer = self._claimed_columns("d", "l.attempt")
         return (
-            f"WITH {cte}due AS MATERIALIZED (SELECT {inner} {source}), "
+            f"WITH due AS MATERIALIZED (SELECT {inner} {source}), "
             "numbered AS MATERIALIZED (SELECT row_number() OVER () AS n, * FROM due), "
             f"leased AS (UPDATE {table} j SET {', '.join(filter(None, (self._renew, self.increment)))} "
             # The planner cannot know this limit. Knowing of many rows, it would read the whole table to find them.
@@ -625,9 +602,9 @@ class LeaseStatements(PostgresStatements):
             f"ORDER BY {self.id.ref} FOR {strength} OF j SKIP LOCKED)"
         )
 
-    def _update(self, assignments: str, returned: str, condition: str = "") -> str:
+    def _update(self, assignments: str, returned: str) -> str:
         return (
-            f"{self._held('NO KEY UPDATE', condition)} UPDATE {self.schema.sql} j SET {assignments} FROM held "
+            f"{self._held('NO KEY UPDATE')} UPDATE {self.schema.sql} j SET {assignments} FROM held "
             f"WHERE {self.id.ref} = held.id RETURNING held.n, {returned}"
         )
 

@@ -199,7 +199,7 @@ class Catalog(ABC, Generic[N, S]):
         """Return whether an outbox can use this id column."""
         return bool(schema[column].integer) and schema.fills(column)
 
-    def column_problem(self, schema: S, role: str, column: str, *, fifo: bool = False) -> str | None:
+    def column_problem(self, schema: S, role: str, column: str) -> str | None:
         """Return why this dialect cannot use a column for a role, or None.
 
         The column has passed the common checks. For a purge, the role is `dead_since`.
@@ -209,10 +209,6 @@ class Catalog(ABC, Generic[N, S]):
     def has_type(self, column: Column, name: str) -> bool:
         """Return whether a column has the type `name`, as the generated DDL spells it."""
         return name.lower() in (column.type.lower(), column.declared.lower())
-
-    def default_is_per_row(self, column: Column) -> bool:
-        """Return whether the default of a time column advances between the rows of one statement."""
-        return False
 
     def default_sets_time(self, role: str, column: Column) -> bool:
         """Return whether the default of `locked_until` or `processed_at` would hide new rows from claims."""

@@ -264,7 +264,7 @@ class PreparedQueue(Generic[Q]):
 
         sorts_by_priority_and_due = statements.order[:2] == (spec.table.priority, spec.table.retry_after)
         may_be_crowded = False
-        if sorts_by_priority_and_due and not spec.table.fifo and "claim" not in spec.custom:
+        if sorts_by_priority_and_due and "claim" not in spec.custom:
             priority = statements.schema[statements.order[0]]
             if not priority.nullable:  # No range of priorities includes NULL.
                 lacks_index = await self.catalog.claim_scan(session, statements)

@@ -80,25 +80,16 @@ def label_problem(column: Column | None, group: object) -> str | None:
 
 
 def _order_problem(catalog: Catalog[Any, Any], statements: Statements[Any]) -> str | None:
-    """Check that a FIFO group or a key keeps the order of insertion, which needs increasing ids or times."""
+    """Check that a key keeps the order of insertion, which needs increasing ids."""
     table = statements.table
     key = statements.id
-    due = statements.retry_after
-    if not (table.fifo or table.ordered):
+    if not table.ordered:
         return None
     if key.integer or table.id_type != "integer":  # The ids are numbers, or the library's own increasing UUIDs.
         return None
-    if table.ordered:
-        rows = "the rows of a key"
-    elif due and table.retry_after in statements.order and due.time.precise:
-        if catalog.default_is_per_row(due) or not (key.filled or table.id in table.defaults):
-            return None
-        rows = "rows that one statement inserts have the same due time, so they"
-    else:
-        rows = "rows have no precise due time, so they"
     return (
-        f"{rows} are delivered in the order of column {key.name!r} (id), which is {key.type}; unless its values "
-        f"increase, that is not the order of insertion; declare it {catalog.advice['id']}"
+        f"the rows of a key are delivered in the order of column {key.name!r} (id), which is {key.type}; unless its "
+        f"values increase, that is not the order of insertion; declare it {catalog.advice['id']}"
     )
 
 
@@ -306,7 +297,7 @@ class Validator:
             else:
                 problem = self._value_problem(schema, role, schema[name])
                 if not problem:
-                    problem = self._catalog.column_problem(schema, role, name, fifo=table.fifo)
+                    problem = self._catalog.column_problem(schema, role, name)
                 if not problem and role == "partition_key" and keys_take_turns(table):
                     problem = self._catalog.key_problem(self._session, schema[name])
             if problem:
@@ -443,17 +434,16 @@ class Validator:
         return [f"{self._subject}: {line}" for line in warnings if line]
 
     async def _sequence_problem(self, statements: Statements[Any]) -> str | None:
-        """Return a warning if ids decide the order within a key or a FIFO group, but may not be generated in order."""
+        """Return a warning if ids decide the order within a key, but may not be generated in order."""
         table = statements.table
-        due = statements.retry_after
-        has_precise_times = due is not None and table.retry_after in statements.order and due.time.precise
-        ids_decide = table.ordered or (table.fifo and not has_precise_times)
-        if ids_decide and (problem := await self._catalog.sequence_problem(self._session, statements.schema, table.id)):
+        if not table.ordered:
+            return None
+        if problem := await self._catalog.sequence_problem(self._session, statements.schema, table.id):
             return f"column {table.id!r} (id) {problem}"
         return None
 
     async def _index_problem(self, statements: Statements[Any]) -> str | None:
-        """Check the indexes that `fifo`, `ordered` or `fair` needs."""
+        """Check the indexes that `ordered` or `fair` needs."""
         session = self._session
         catalog = self._catalog
         schema = statements.schema
@@ -466,11 +456,6 @@ class Validator:
         advice = " ".join([await catalog.index_advice(session, schema, index) for index in missing])
         if not advice:
             return None
-        if statements.table.fifo:
-            return (
-                "each claim reads every row of its FIFO group to check whether one is in flight, so claims slow down "
-                f"as the group grows; create the index: {advice}"
-            )
         option = "fair" if statements.table.fair else "ordered"
         return f"{option}=True lacks an index, so claims read many rows and slow down as the table grows; run: {advice}"
 

@@ -293,7 +293,7 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
     def generates_integer_id(self, schema: SqliteSchema, column: str) -> bool:
         return schema[column].rowid
 
-    def column_problem(self, schema: SqliteSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
+    def column_problem(self, schema: SqliteSchema, role: str, column: str) -> str | None:
         found = schema[column]
         # With `Table.times`, inserts set such a column themselves. A purge accepts any default of `dead_since`.
         uses_default = ROLES[role].defaults_to_now and role != "dead_since" and not found.time.stored

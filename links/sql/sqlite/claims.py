@@ -67,10 +67,6 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
     async def claim(self, session: SqliteSession, request: ClaimRequest, only: Any = None) -> list[ClaimedRow]:
         statements = self.queue.statements
         async with session.atomic():
-            if statements.table.fifo:
-                leased = await session.execute(statements.leased_in_group, {"group": self.queue.group})
-                if any(unexpired or row_id in request.held for row_id, unexpired in leased.rows):
-                    return []
             sql = statements.claim if only is None else statements.claim_one
             return await self._take(session, await self._select(session, sql, request, only))
 

@@ -298,7 +298,6 @@ class LeaseStatements(SqliteStatements):
         "claim_expired",
         "take",
         "extend",
-        "leased_in_group",
         "read_leases",
     )
 
@@ -327,11 +326,7 @@ class LeaseStatements(SqliteStatements):
         self.lock = self.read_leases
         self.claim_one = f"SELECT {', '.join(self.selected())} {self.next_rows(self.id.equals('id'))}"
         self.take = schema.update(", ".join(filter(None, (until, self.increment))), self.by_ids)
-        self.extend = schema.update(until, all_of(self._by_token, self.unexpired if self.table.fifo else None))
-        self.leased_in_group = (
-            f"SELECT {self.id.ref}, {self.unexpired} FROM {schema.sql} AS j "
-            f"WHERE {self.unfinished} AND {self.lease.sql} IS NOT NULL"
-        )
+        self.extend = schema.update(until, self._by_token)
 
     def update(self, assignments: str, written: Column | None = None) -> str:
         return self.schema.update(assignments, self._by_token)

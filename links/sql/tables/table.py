@@ -135,11 +135,6 @@ class Table(Generic[R]):
     If `times` is a named zone such as `"Europe/Berlin"`, a job in the hour that repeats when daylight saving time ends
     can be an hour late, but never early. MySQL and MariaDB need their time zone tables for such a zone.
 
-    In a FIFO group, rows that are due earlier overtake a row that waits for a delayed retry. To make the group wait
-    instead, declare the `retry_after` column nullable, and do not list it in `defaults`. Its default in the database
-    can stay. Rows are then sorted only by priority and id. Ignore the warning about that column at start-up, and create
-    the index that `trio-settlement check` prints, if any.
-
     If many keys of an ordered table wait behind delayed messages, an idle worker can use about 5% of a core, and take
     20 seconds to notice that such a key is ready.
 
@@ -170,9 +165,9 @@ class Table(Generic[R]):
     its own statements, but not what your triggers do.
 
     Raises:
-        ValueError: A name is empty or malformed, one column has two roles, a `generated` column has no role, `fifo` is
-            set without `group`, `ordered`, `fair` or a job set conflicts with the roles, `row` is unsupported or
-            combined with `payload`, or `times`, `defaults` or `id_type` is invalid.
+        ValueError: A name is empty or malformed, one column has two roles, a `generated` column has no role, `ordered`,
+            `fair` or a job set conflicts with the roles, `row` is unsupported or combined with `payload`, or `times`,
+            `defaults` or `id_type` is invalid.
 
     Attributes:
         name: The table's name, as `"table"` or `"schema.table"`. The library quotes it.
@@ -197,8 +192,6 @@ class Table(Generic[R]):
         headers: A text or JSON column for the headers as a JSON object. Values are strings, or `{"base64": …}` if they
             are not valid UTF-8 or contain a NUL byte.
         generated: The columns that the database fills in, which inserts omit. Accepts one name or several.
-        fifo: Whether each group is consumed strictly in order, one row at a time across all processes. False by
-            default. Requires `group`, and all consumers of the table must use the same setting.
         row: In row mode, the attrs class, dataclass or `msgspec.Struct` to build from each row, instead of a `dict`.
             Columns are matched to fields by name, and other columns are ignored. Values are passed unchanged, except
             that a Struct applies msgspec's non-strict conversion. A field with neither a column nor a default is
@@ -215,7 +208,7 @@ class Table(Generic[R]):
             On MySQL and MariaDB, a text id has at most 190 characters.
         ordered: Whether the rows of each `partition_key` are consumed strictly in the order of their ids, one at a
             time across all processes, while keys take turns. False by default. Requires `locked_until`, excludes
-            `priority` and `fifo`, and all consumers of the table must use the same setting.
+            `priority`, and all consumers of the table must use the same setting.
         unique_key: A nullable text column with a unique index, which also covers `group` if there is one. Required for
             `SqlPublisher.publish_unique`, `replace` and `cancel`.
         fair: Whether the values of `partition_key` take turns, without an order within each. False by default. Requires
@@ -237,7 +230,6 @@ class Table(Generic[R]):
     locked_until: str | None
     headers: str | None
     generated: frozenset[str]
-    fifo: bool
     row: type[Any] | None
     dead_at: str | None
     times: str | Mapping[str, str] | None = attrs.field(hash=False)
@@ -265,7 +257,6 @@ class Table(Generic[R]):
         locked_until: str | None = None,
         headers: str | None = None,
         generated: Iterable[str] = (),
-        fifo: bool = False,
         dead_at: str | None = None,
         times: str | Mapping[str, str] | None = None,
         defaults: Mapping[str, Any] | None = None,
@@ -293,7 +284,6 @@ class Table(Generic[R]):
         locked_until: str | None = None,
         headers: str | None = None,
         generated: Iterable[str] = (),
-        fifo: bool = False,
         dead_at: str | None = None,
         times: str | Mapping[str, str] | None = None,
         defaults: Mapping[str, Any] | None = None,
@@ -321,7 +311,6 @@ class Table(Generic[R]):
         locked_until: str | None = None,
         headers: str | None = None,
         generated: Iterable[str] = (),
-        fifo: bool = False,
         dead_at: str | None = None,
         times: str | Mapping[str, str] | None = None,
         defaults: Mapping[str, Any] | None = None,
@@ -348,7 +337,6 @@ class Table(Generic[R]):
         locked_until: str | None = None,
         headers: str | None = None,
         generated: Iterable[str] = (),
-        fifo: bool = False,
         dead_at: str | None = None,
         times: str | Mapping[str, str] | None = None,
         defaults: Mapping[str, Any] | None = None,
@@ -375,7 +363,6 @@ class Table(Generic[R]):
             locked_until,
             headers,
             columns,
-            fifo,
             row,
             dead_at,
             dict(times) if isinstance(times, Mapping) else times,
@@ -413,10 +400,6 @@ class Table(Generic[R]):
             raise ValueError(
                 f"row={self.row!r} cannot be combined with a payload column; use Subscription(decode=…) to parse the "
                 "payload"
-            )
-        if self.fifo and self.group is None:
-            raise ValueError(
-                f"fifo=True needs a group column, but {self.name!r} has none; name one with Table(…, group=…)"
             )
         if self.ordered:
             self._check_ordered()
@@ -457,8 +440,6 @@ class Table(Generic[R]):
                 raise ValueError(
                     f"ordered=True needs a {role} column, but {self.name!r} has none; name one with Table(…, {role}=…)"
                 )
-        if self.fifo:
-            raise ValueError(f"fifo=True orders a whole group of {self.name!r}, and ordered=True each key; choose one")
         if self.priority is not None:
             raise ValueError(
                 f"ordered=True cannot be combined with a priority column, because the keys of {self.name!r} take equal "

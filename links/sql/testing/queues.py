@@ -138,9 +138,6 @@ def _has_its_turn(reads: Statements[Any]) -> str | None:
     if reads.table.ordered:
         keys = KeyStatements(reads)
         return f"({keys.key.ref} IS NULL OR {reads.id.ref} = {keys.head(keys.key.ref)})"
-    if reads.table.fifo:
-        head = f"SELECT {reads.id.ref} FROM {reads.schema.sql} AS j WHERE {reads.unfinished} {reads.order_by} LIMIT 1"
-        return f"{reads.id.ref} = ({head})"
     return None
 
 

@@ -99,9 +99,7 @@ class _Identified(Insert):
 
     def _merges_as(self) -> Hashable:
         """Return what calls must have in common to be merged, or None if this call must run alone."""
-        # Merged rows are sorted by identity, which would not keep the order of a FIFO table.
-        shares = self._writer.inserter.shares(self._call) and not self._table.fifo
-        return (self._call, self._group) if shares else None
+        return (self._call, self._group) if self._writer.inserter.shares(self._call) else None
 
     def row(self, schema: TableSchema[Column]) -> NewRow:
         """Build the column values for this call's message."""
@@ -249,12 +247,6 @@ class KeyedInsert(_Identified):
         action = self._action
         sql = await _statements(writer, self._group, self.identity, session, schema)
         row = self.row(schema)
-        if self._ahead and table.fifo and (table.priority or schema[column_for(table, "retry_after")].nullable):
-            raise PublishNotAccepted(
-                f"table {table.name!r} is FIFO and does not sort by due time first, because it has a priority column "
-                "or its retry_after column accepts NULL, so a message that is published ahead of time could hold up "
-                "its group; nothing was written; use another table for the schedule"
-            )
         conflict = sql.on_conflict(action, row)
 
         async def write() -> bool:

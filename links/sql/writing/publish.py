@@ -51,7 +51,7 @@ MAX_MERGED_BYTES: Final = 256_000
 _SHARED_SIZE: Final = 16_000
 """The size in bytes below which an insert may share a transaction, since one transaction can take very many inserts."""
 _INSERT_CONNECTIONS: Final = 3
-"""The most connections that insert into one table at once, unless it is FIFO."""
+"""The most connections that insert into one table at once."""
 
 Notifying: TypeAlias = Callable[
     [Session, Callable[[], Awaitable[Result]], str, str | None], Awaitable[tuple[Result, bool]]
@@ -329,8 +329,7 @@ class TableWriter:
         self.table = table
         self.cache = cached_schema(catalog, table, PublishNotAccepted)
         self.explicit_ids = ExplicitIds(catalog, table)
-        connections = 1 if table.fifo else _INSERT_CONNECTIONS  # a second one could reorder rows
-        self._lane = Lane(table.name, max_connections=connections, ordered=table.fifo)
+        self._lane = Lane(table.name, max_connections=_INSERT_CONNECTIONS)
         self._checked: TableSchema[Column] | None = None
         self.unique_in: TableSchema[Column] | None = None
         """The schema whose index on `unique_key` has been checked."""

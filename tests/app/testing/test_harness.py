@@ -7,13 +7,12 @@ import time
 from contextlib import asynccontextmanager, closing, nullcontext
 
 import anyio
-import attrs
 import pytest
 import trio
 
 from actors import App, Job, Schedule, Subscription
 from links.memory import MemoryBroker
-from links.sql import Inbox, InboxTable, SqlBroker, Table, insert, replace, transaction
+from links.sql import Inbox, InboxTable, SqlBroker, insert, replace, transaction
 from links.sql.testing import delays
 from settlement import Breaker, DeadLetter, RetryAfter
 from tests.support.own_tables import Site
@@ -302,27 +301,6 @@ async def test_a_source_with_locks_is_followed_too(site):
         await app.publish(job, 1)
         await test.finished(within=PATIENCE)
         assert test.dead(job) == [1]
-
-
-@on_databases
-async def test_only_the_first_row_of_a_fifo_group_counts(site):
-    app = App(site.broker())
-    table = await site.create(attrs.evolve(Table.standard("lines"), group="queue", fifo=True))
-    if site.backend.postgres:  # A due time that can be NULL does not decide the order, so a retry keeps its place.
-        site.run(f"ALTER TABLE lines ALTER {table.retry_after} DROP NOT NULL")
-    job = Job("mail", int, table=table)
-    seen = []
-
-    @app.handle(job)
-    async def retry_once(delivery):
-        seen.append(delivery.message)
-        return RetryAfter(HOUR) if len(seen) == 1 else None
-
-    async with app.testing(broker=app.broker) as test:
-        await app.publish_many(job, [1, 2])
-        await test.finished(within=PATIENCE)
-        assert test.dead(job) == []
-    assert sorted(seen) == [1, 1, 2]
 
 
 @on_sqlite

@@ -7,8 +7,6 @@ from tests.chaos.app.jobs import Jobs
 from tests.chaos.app.process import Route
 from tests.chaos.configurations import LEASE
 
-GROUP = "main"
-
 
 def queue_table(configuration):
     if configuration.style:
@@ -21,10 +19,8 @@ def queue_table(configuration):
         retry_after="due",
         attempt="attempt",
         locked_until="locked_until" if configuration.claim == "lease" else None,
-        group="queue" if configuration.fifo else None,
-        fifo=configuration.fifo,
         partition_key="partition_key" if configuration.keys else None,
-        ordered=configuration.ordered and not configuration.fifo,
+        ordered=configuration.ordered,
         unique_key="unique_key" if configuration.jobs else None,
         priority="priority" if configuration.jobs == "replace" else None,
     )
@@ -75,9 +71,8 @@ def route(configuration, url, folder):
     database, table, first = SqlBroker(url), queue_table(configuration), relay_table(configuration)
     broker = SqlBroker(side_file(configuration, folder)) if configuration.queue_is_aside else database
     claims = {"lease": Lease(LEASE), "row lock": RowLock(), "advisory lock": AdvisoryLock(table.name + "-{id}")}
-    group = GROUP if configuration.fifo else None
-    source = broker.queue(table, group=group, claim=claims[configuration.claim])
-    publisher = broker.publisher(table, group=group)
+    source = broker.queue(table, claim=claims[configuration.claim])
+    publisher = broker.publisher(table)
     if configuration.relay == "outbox":
         outbox = Outbox(first, broker, min_age=LEASE, max_interval=1.5 * LEASE)
         return Route(source, outbox.register(source.name, publisher), outbox=outbox)

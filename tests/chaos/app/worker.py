@@ -52,13 +52,12 @@ def make_runtime(process, gate, configuration, route):
     on_sqlite = process.server == "sqlite"
     handlers = make_handlers(process, gate, configuration, route)
     locks_its_queue = configuration.transaction and on_sqlite and not configuration.queue_is_aside
-    alone = configuration.fifo or locks_its_queue
     # An immediate retry keeps a batch together, so that its neighbours would share all of a bad message's attempts.
     failures = {ServiceError: RetryAfter(SERVICE_RETRY) if configuration.breaker else Retry()}
     policy = Policy(
         max_attempts=MAX_ATTEMPTS, dead_letter=configuration.dead_letters, on_error=BACKOFF, failures=failures
     )
-    options = {"decode": json.loads, "policy": policy, "concurrency": 1 if alone else CONCURRENCY}
+    options = {"decode": json.loads, "policy": policy, "concurrency": 1 if locks_its_queue else CONCURRENCY}
     options["breaker"] = breaker_named(configuration.breaker)
     if configuration.keys and not configuration.ordered:
         options["serial_by"] = lambda delivery: configuration.key_of(delivery.message["message"])

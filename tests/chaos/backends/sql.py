@@ -13,7 +13,7 @@ import pymysql
 from pymysql.constants import ER
 
 from links.sql import Outbox, SqlBroker
-from tests.chaos.app.sql import GROUP, effects_table, queue_tables, relay_table, ticks_table
+from tests.chaos.app.sql import effects_table, queue_tables, relay_table, ticks_table
 from tests.chaos.backends.base import Backend
 from tests.chaos.backends.tables import TIMEOUT, create_effects, create_limits, read_effects, session_of, side_session
 from tests.chaos.history import Leftovers
@@ -70,8 +70,6 @@ class Sql(Backend):
     def _unfinished(self, configuration):
         """Return a query for the bodies of the unfinished messages."""
         query = " UNION ALL ".join(f"SELECT body FROM {table}" for table in configuration.queues)
-        if configuration.fifo:
-            query += f" WHERE queue = '{GROUP}'"
         if configuration.relay:
             query += f" UNION ALL SELECT body FROM {configuration.queue}_relay"
         return query + (" WHERE done_at IS NULL" if configuration.relay == "outbox" else "")
@@ -89,8 +87,6 @@ class Sql(Backend):
 
     def leftovers(self, configuration):
         places = [f"dead_{table}" for table in configuration.queues]
-        if configuration.fifo:
-            places = [f"{configuration.queue} WHERE queue = '{configuration.dead_letters}'"]
         dead_letters = " UNION ALL ".join(f"SELECT body, headers FROM {place}" for place in places)
         with self.session(configuration) as execute:
             effects, records = read_effects(execute, configuration)
@@ -205,7 +201,7 @@ class MySql(Sql):
         that is stopped, the server sees no deadlock, and only a timeout ends the stall.
 
         With the lock taken, the statement waits for open tables to close. A claim can have its table open while it
-        waits for the lock. If that session has a named lock, such as a FIFO group's guard, MySQL ends the flush with a
+        waits for the lock. If that session has a named lock, such as a key's guard, MySQL ends the flush with a
         deadlock error. It keeps the lock all the same, so repeating the statement would only meet the same claim.
         """
         execute("SET lock_wait_timeout = 1")

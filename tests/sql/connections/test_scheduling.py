@@ -27,7 +27,6 @@ pytestmark = pytest.mark.slow
 
 ROUND_TRIP = 0.002
 TABLES = [f"table_{number}" for number in range(12)]
-FIFO = TABLES[0]
 LIMIT = 6.0
 SOON = 1.0
 """The most that a fault may delay a call which it does not concern, or no longer concerns."""
@@ -130,10 +129,9 @@ class Write(Operation):
         self.kind, self.ended_at, self.cancelled_at = kind, math.inf, math.inf
         self.lane = Lane(
             table,
-            max_connections=1 if table == FIFO else 3,
+            max_connections=3,
             merge_keys=((table, key is None),) if kind in ("plain", "bad") else (),
             sharing_key=None if kind == "alone" else table,
-            ordered=table == FIFO,
             row=None if key is None else Row(table, (("key", key),)),
         )
 
@@ -204,8 +202,6 @@ def check_results_are_true(server, calls):
             assert counts[call] <= 1
         else:
             assert counts[call] == (call.submission.error is None)
-    in_order = [call for call in calls if call.lane.ordered and counts[call]]
-    assert [call for call in server.committed if call.lane.ordered] == in_order
 
 
 def free_from(server, call, since):
@@ -223,13 +219,9 @@ async def test_a_fault_delays_only_the_calls_that_meet_it_and_only_while_it_last
     async with serving(server) as executor:
         calls = await random_calls(rng, executor)
         check_results_are_true(server, calls)
-        previous_in_order = 0.0
         for call in calls:
-            submitted = since = call.submission.created_at
-            if call.lane.ordered:
-                since = max(since, previous_in_order)
-                previous_in_order = max(previous_in_order, call.ended_at)
-            free = free_from(server, call, since)
+            submitted = call.submission.created_at
+            free = free_from(server, call, submitted)
             assert call.ended_at <= free + SOON
             assert call.ended_at <= submitted + LIMIT + SOON + paused
             assert call.ended_at <= call.cancelled_at + SOON + paused

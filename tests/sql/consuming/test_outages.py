@@ -12,12 +12,12 @@ FACTS = Facts(queue="jobs", claim=Lease(), has_attempt=True, has_retry_after=Tru
 
 
 def test_only_retries_are_replaced_and_only_where_they_can_be_refunded():
-    def plan(outcome, *, fifo=False, **change):
-        return str(uncounted(outcome, attrs.evolve(FACTS, **change), fifo=fifo))
+    def plan(outcome, **change):
+        return str(uncounted(outcome, attrs.evolve(FACTS, **change)))
 
     assert plan(Retry()) == plan(RetryAfter(0)) == "due in 1 s, uncounted"
-    assert plan(RetryAfter(60)) == plan(RetryAfter(60), fifo=True) == "due in 60 s, uncounted"
-    assert plan(Retry(), fifo=True) == plan(Retry(), has_retry_after=False) == "wait 1 s → due in 0 s, uncounted"
+    assert plan(RetryAfter(60)) == "due in 60 s, uncounted"
+    assert plan(Retry(), has_retry_after=False) == "wait 1 s → due in 0 s, uncounted"
     assert {plan(outcome) for outcome in (Ack(), Drop(), DeadLetter())} == {"None"}
     assert {plan(Retry(), custom={event: "…"}) for event in ("retry", "retry_after")} == {"None"}
 

@@ -14,9 +14,8 @@ from actors import BatchSubscription, Subscription, open_runtime
 from links.errors import LeaseLost, LinkRefused
 from links.sql import AdvisoryLock, SqlQueue, Table
 from settlement import Ack, DeadLetter, Delivery, Drop, FinalStatus, Outcome, Policy, Retry, RetryAfter
-from tests.support.fifo_tables import Losses
 from tests.support.sql_databases import MARKS, add_keyed, due_times, sessions, terminate, uncommitted
-from tests.support.sql_links import bodies, open_limited_link, order, receive_exactly, receives_nothing
+from tests.support.sql_links import Losses, bodies, open_limited_link, order, receive_exactly, receives_nothing
 from tests.support.sql_variants import Backend, backends
 from tests.support.sqlite_fixtures import KEY
 from tests.support.waiting import until

@@ -40,7 +40,7 @@ DEFINITIONS = [
     Table.standard("parts", member=True),
     Table.standard("m" * 54, member=True, closing=True),
     Table.standard("l" * 58, unique_key=True, ordered=True),
-    Table("shared", id="id", group="group", dead_at="died at", fifo=True, **{role: role for role in ROLES}),
+    Table("shared", id="id", group="group", dead_at="died at", **{role: role for role in ROLES}),
 ]
 
 

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.sqlite
 SERVER = "postgresql://localhost/never_connected"
 JOBS: Table[Any] = Table("jobs", id="id", payload="body", headers="head")
 LEASED: Table[Any] = Table("jobs", id="id", payload="body", locked_until="until")
-FIFO: Table[Any] = Table("jobs", id="id", payload="body", group="grp", locked_until="until", fifo=True)
+
 CLAIM = {"claim": "SELECT id FROM jobs LIMIT :limit"}
 LEASING = {"claim": "UPDATE jobs SET until = :until WHERE id = 1 RETURNING id"}
 LOCK = {"lock": "SELECT mine(:key)"}
@@ -83,13 +83,6 @@ def test_invalid_combinations_and_parameters_are_rejected(
 ) -> None:
     with pytest.raises(ValueError, match=re.escape(why)):
         SqlBroker(SERVER).queue(LEASED if isinstance(claim, Lease) else JOBS, claim=claim, custom=custom)
-
-
-@pytest.mark.parametrize("custom", [LEASING, {"extend": "SELECT :id, :until"}])
-def test_custom_claim_and_extend_are_rejected_for_a_fifo_table(custom: dict[str, str]) -> None:
-    """FIFO order depends on the built-in claim and extend statements."""
-    with pytest.raises(ValueError, match=r"is not supported for the FIFO table 'jobs', .* remove fifo=True"):
-        SqlBroker(SERVER).queue(FIFO, group="g", custom=custom)
 
 
 def test_sqlite_rejects_custom_locks_and_a_claim_without_fetch() -> None:

@@ -23,10 +23,10 @@ def backend(variant: str, request: pytest.FixtureRequest) -> Backend:
     return Backend.of(variant, 1, request)
 
 
-def create(backend: Backend, *roles: str, name: str = "jobs", fifo: bool = False) -> Table[bytes]:
+def create(backend: Backend, *roles: str, name: str = "jobs") -> Table[bytes]:
     columns: dict[str, Any] = {role: ORDERING[role] for role in roles}
     columns |= {"attempt": "attempt", "headers": "headers", "partition_key": "lane"}
-    table = Table(name, id="id", payload="body", locked_until="lock" if backend.leased else None, fifo=fifo, **columns)
+    table = Table(name, id="id", payload="body", locked_until="lock" if backend.leased else None, **columns)
     run_script(backend, table.ddl(dialect_of(backend)))
     return table
 
@@ -50,21 +50,6 @@ async def test_generated_tables_work_without_warnings(
             assert await link.settle([settlement_for(received, action)]) == [None]
     if not group:
         assert backend.run("SELECT body FROM dead_jobs") == [(b"b\x00",)]
-    assert caplog.messages == []
-
-
-@backends("lease", long=())
-async def test_a_fifo_table_delivers_one_row_per_group_without_warnings(
-    backend: Backend, caplog: pytest.LogCaptureFixture
-) -> None:
-    table = create(backend, "group", "retry_after", fifo=True)
-    queue = backend.queue(table, "g")
-    async with open_link(queue) as link:
-        await queue.broker.publisher(table, group="g").publish_many([b"a", b"b"])
-        first = await link.receive(2)
-        assert bodies(first) == [b"a"]
-        assert await link.settle(finish(first)) == [None]
-        assert bodies(await link.receive(2)) == [b"b"]
     assert caplog.messages == []
 
 

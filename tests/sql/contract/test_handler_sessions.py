@@ -36,7 +36,7 @@ async def test_a_handler_that_locks_its_row_keeps_it_after_the_lease_expires(
 ) -> None:
     backend.add(b"a", group=backend.group)
     policy = Policy(max_attempts=1, dead_letter="dead")
-    table = backend.table(fifo=backend.group is not None)
+    table = backend.table()
     queue = backend.broker().queue(table, claim=Lease(0.5), group=backend.group)
     now = backend.choose(postgres="now()", mysql="UTC_TIMESTAMP(6)")
     async with linked(queue, policy) as link:

@@ -10,7 +10,7 @@ from actors import Subscription, connected, open_runtime
 from actors.admin import DeadLetters, check
 from links.errors import PublishNotAccepted
 from links.sql import AdvisoryLock, Table, insert, insert_statement
-from settlement import Ack, Backoff, DeadLetter, Policy
+from settlement import Ack, Backoff, DeadLetter, OutgoingMessage, Policy
 from tests.support.sql_databases import application_connection, dialect_of, run_script
 from tests.support.sql_variants import Backend, backends, cases, linked, receive, settle
 from tests.support.waiting import PATIENCE
@@ -19,7 +19,7 @@ from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.slow
 JOBS = Table.standard("jobs")
-EVENTS = attrs.evolve(JOBS, group="account", fifo=True)
+EVENTS = attrs.evolve(JOBS, group="account")
 
 
 @pytest.fixture
@@ -104,8 +104,8 @@ def test_an_unknown_id_type_is_refused():
 
 @backends("lease")
 @pytest.mark.parametrize("id_type", ["integer", "text", "uuid"])
-async def test_a_fifo_group_is_delivered_in_the_order_of_insertion(backend, id_type, caplog):
-    events, group = attrs.evolve(EVENTS, id_type=id_type), "ada \N{ROCKET}"
+async def test_a_key_is_delivered_in_the_order_of_insertion(backend, id_type, caplog):
+    events, group = attrs.evolve(EVENTS, id_type=id_type, ordered=True), "ada \N{ROCKET}"
     queue, bodies = backend.queue(events, group), [b"%d" % number for number in range(16)]
     await queue.broker.create(events)
     async with connected(queue.broker):
@@ -113,43 +113,22 @@ async def test_a_fifo_group_is_delivered_in_the_order_of_insertion(backend, id_t
         await queue.broker.publisher(events, group=f"{group} ").publish(b"another group")
         with application_connection(backend) as slow:
             slow.cursor().execute("SELECT 1")  # its transaction begins before the first publish
-            await publisher.publish_many(bodies[:8])
+            await publisher.publish_many([OutgoingMessage(body, key="k") for body in bodies[:8]])
             for body in bodies[8:12]:
-                insert(slow, events, body, group=group)
+                insert(slow, events, body, group=group, key="k")
             slow.commit()
-        for number, body in enumerate(bodies[12:], 1):
-            await (
-                publisher.publish(body)
-                if id_type == "integer"
-                else publisher.publish_once(uuid.UUID(int=9 - number), body)
-            )
+        for body in bodies[12:]:
+            await publisher.publish(body, key="k")
     assert await drain(queue, 16) == bodies
     assert caplog.messages == []
 
 
-@backends("postgres lease")
-async def test_a_fifo_table_that_dates_rows_by_their_transaction(backend):
-    run_script(backend, EVENTS.ddl("postgresql").replace("clock_timestamp()", "now()"))
-    with application_connection(backend) as slow, application_connection(backend) as quick:
-        slow.execute("SELECT 1")
-        for connection, body in ((quick, b"first"), (slow, b"second")):
-            insert(connection, EVENTS, body, group="ada")
-            connection.commit()
-    (finding,) = await check(Subscription(backend.queue(EVENTS, "ada"), ack))
-    backend.run(re.search("ALTER TABLE .*;", finding.text)[0])
-    assert await check(Subscription(backend.queue(EVENTS, "ada"), ack)) == []
-    assert await drain(backend.queue(EVENTS, "ada"), 2) == [b"first", b"second"]
-
-
 @backends("lease")
-async def test_a_fifo_table_with_random_ids_causes_a_warning(backend):
-    run_script(backend, attrs.evolve(EVENTS, id_type="uuid").ddl(dialect_of(backend)))
-    for events in (attrs.evolve(EVENTS, retry_after=None), attrs.evolve(EVENTS, defaults={"id": uuid.uuid4})):
-        if backend.mysql and not events.retry_after:
-            backend.run("CREATE INDEX by_id ON jobs (account, id)")
-        texts = [each.text for each in await check(Subscription(backend.queue(events, "ada"), ack))]
-        ordered = backend.postgres and events.retry_after is not None  # by clock_timestamp()
-        assert any("that is not the order of insertion" in text for text in texts) != ordered
+async def test_an_ordered_table_with_random_ids_causes_a_warning(backend):
+    events = attrs.evolve(EVENTS, ordered=True)
+    run_script(backend, attrs.evolve(events, id_type="uuid").ddl(dialect_of(backend)))
+    queue = backend.queue(attrs.evolve(events, defaults={"id": uuid.uuid4}), "ada")
+    assert any("order of insertion" in each.text for each in await check(Subscription(queue, ack)))
 
 
 @backends("lease")
@@ -201,8 +180,8 @@ async def test_create_beside_an_existing_table_copies_its_columns(backend, key):
 @backends("postgres")
 @pytest.mark.costly
 async def test_tables_that_are_named_like_parts_of_the_statements(backend):
-    for name in ("due", "expired", "first", "held", "leased", "mine", "moved", "numbered", "taken", "tried", "walk"):
-        jobs = attrs.evolve(EVENTS, name=name, fifo="advisory" not in backend.name)
+    for name in ("due", "first", "held", "leased", "mine", "moved", "numbered", "taken", "tried", "walk"):
+        jobs = attrs.evolve(EVENTS, name=name)
         jobs = jobs if backend.leased else attrs.evolve(jobs, locked_until=None)
         await backend.broker().create(jobs)
         await dies_and_returns(backend, jobs, "dead", backend.queue(jobs, "ada"))

@@ -470,7 +470,6 @@ async def test_a_key_column_that_cannot_be_sorted_is_refused(site):
     [
         ({"partition_key": None}, "needs a partition_key column"),
         ({"locked_until": None}, "needs a locked_until column"),
-        ({"group": "queue", "fifo": True}, "choose one"),
         ({"priority": "priority"}, "cannot be combined with a priority column"),
     ],
 )

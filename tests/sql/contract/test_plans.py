@@ -16,7 +16,6 @@ from settlement import Delivery
 from tests.support.sql_variants import (
     Backend,
     backends,
-    cases,
     linked,
     receive,
     serving,
@@ -186,9 +185,9 @@ async def test_large_payloads_are_freed_after_their_settlement(backend: Backend)
     assert max(in_use) < 1.5 * concurrency * size
 
 
-@cases("fifo", ("lease", True), ("row lock", True), ("advisory", False), long=("mysql", "mariadb"))
+@backends("lease", "row lock", "advisory", long=("mysql", "mariadb"))
 @pytest.mark.parametrize("table_options", [{"grouped": True}], ids=["grouped"])
-async def test_large_and_small_payloads_arrive_intact_and_in_order(backend: Backend, fifo: bool) -> None:
+async def test_large_and_small_payloads_arrive_intact_and_in_order(backend: Backend) -> None:
     bodies = [bytes([number]) + bytes(range(256)) * size for number, size in enumerate([1, *[5000] * 8, 1, 1, 5000])]
     for body in bodies:
         backend.add(body, group="mail")
@@ -197,6 +196,6 @@ async def test_large_and_small_payloads_arrive_intact_and_in_order(backend: Back
     async def handler(delivery: Delivery[bytes]) -> None:
         seen.append(delivery.body)
 
-    async with serving(backend, handler, queue=backend.queue(backend.table(fifo=fifo), "mail")) as (_, ledger):
+    async with serving(backend, handler, queue=backend.queue(backend.table(), "mail")) as (_, ledger):
         await until(lambda: ledger().acked == len(bodies))
     assert [*map(hash, seen)] == [*map(hash, bodies)]

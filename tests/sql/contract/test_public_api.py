@@ -43,7 +43,7 @@ def test_ddl_comments_contain_no_semicolons(dialect: str) -> None:
     """Migration tools often split a script at every semicolon."""
     names = ("id", "group", "priority", "partition_key", "retry_after", "attempt", "processed_at", "locked_until")
     roles: dict[str, Any] = {name: name for name in names}
-    script = JOBS.ddl(dialect) + Table("jobs", headers="headers", fifo=True, **roles).ddl(dialect)
+    script = JOBS.ddl(dialect) + Table("jobs", headers="headers", **roles).ddl(dialect)
     comments = [line for line in script.splitlines() if "--" in line]
     assert comments
     assert not [line for line in comments if ";" in line]

@@ -41,15 +41,12 @@ async def test_a_message_is_published_ahead_once_and_never_late(site):
         (Table.standard("work"), "no writable unique_key column"),
         (attrs.evolve(WORK, retry_after=None), "no retry_after column"),
         (attrs.evolve(WORK, headers=None), "no headers column"),
-        (attrs.evolve(WORK, name="fifo", group="queue", priority="priority", fifo=True), "could hold up its group"),
         (WORK.renamed("missing"), "there is no table 'missing'"),
     ],
 )
 async def test_an_unsuitable_table_is_reported_by_start_up_and_by_check(site, table, cause):
     await site.create(WORK)
-    publisher = (
-        site.broker().publisher(await site.create(table), group="a") if table.fifo else site.broker().publisher(table)
-    )
+    publisher = site.broker().publisher(table)
     schedule = Schedule("tick", 60, publisher, b"x", {"h": b"1"})
     with pytest.raises(LinkRefused, match=cause):
         async with open_runtime(schedules=[schedule]):

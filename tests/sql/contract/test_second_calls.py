@@ -1,15 +1,13 @@
 """Writes take effect once when batch isolation or a breaker makes a handler run again."""
 
-import attrs
 import pytest
-import trio
 
 from actors import BatchSubscription, Subscription, open_runtime
 from actors.events import Degraded, Recovered
 from links.sql import transaction
-from settlement import Breaker, Policy, Retry
+from settlement import Breaker, Policy
 from tests.support.inbox_fixtures import every_database
-from tests.support.sql_variants import Backend, backends
+from tests.support.sql_variants import backends
 from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.slow
@@ -49,25 +47,6 @@ async def test_the_writes_of_a_postponed_delivery_are_rolled_back(shop):
     async with open_runtime(Subscription(shop.backend.queue(), handle, policy=POLICY, breaker=breaker)) as runtime:
         await runtime.wait_for("jobs", acked=2, within=PATIENCE)
     assert (shop.notes(), {attempt for _, attempt in shop.calls}) == (["a", "b"], {1})
-
-
-@backends("lease", "row lock")
-async def test_an_outage_keeps_the_order_of_a_fifo_group(variant, request):
-    backend, calls = Backend.of(variant, 1, request, grouped=True).create(), []
-
-    async def handle(delivery):
-        await trio.lowlevel.checkpoint()
-        calls.append(delivery.body)
-        if 2 <= len(calls) < 12:
-            raise ConnectionError
-
-    backend.add(b"a", b"b", b"c", b"d", group=backend.group)
-    queue = backend.broker().queue(attrs.evolve(backend.table(), fifo=True), group=backend.group, claim=backend.claim)
-    policy = Policy(max_attempts=2, dead_letter="dead", on_error=Retry())
-    breaker = Breaker(on=ConnectionError, wait=0.02, max_wait=0.02)
-    async with open_runtime(Subscription(queue, handle, name="q", policy=policy, breaker=breaker)) as runtime:
-        await runtime.wait_for("q", acked=4, within=PATIENCE)
-    assert calls == [b"a", *[b"b"] * 11, b"c", b"d"]
 
 
 @every_database

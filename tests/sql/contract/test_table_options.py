@@ -264,8 +264,7 @@ async def test_an_enum_as_group(backend):
     kind = "ENUM ('live', 'dead')"
     if backend.postgres:
         backend.run(f"CREATE TYPE state AS {kind}")
-    fifo = backend.postgres and "advisory" not in backend.name
-    table = create(backend, more=f", state {'state' if backend.postgres else kind}", group="state", fifo=fifo)
+    table = create(backend, more=f", state {'state' if backend.postgres else kind}", group="state")
     add(backend, table, group="live")
 
     async def handle(delivery):

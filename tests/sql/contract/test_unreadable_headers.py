@@ -143,19 +143,19 @@ async def test_more_rows_than_can_be_tracked_do_not_spin(
     assert len(reads) == len(backend.rows()) == 2
 
 
-@pytest.mark.parametrize("variant", [each for each in BACKENDS if "advisory" not in str(each.id)])
-async def test_a_fifo_group_keeps_its_order(
+@pytest.mark.parametrize("variant", [each for each in BACKENDS if "lease" in str(each.id)])
+async def test_a_key_keeps_its_order(
     variant: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, reads: list[object]
 ) -> None:
     skip_with(monkeypatch, first=0.01, longest=0.01)
     backend = filled(variant, request, BAD, "null", grouped=True)
-    backend.run("UPDATE jobs SET grp = 'g'")
+    backend.run("UPDATE jobs SET grp = 'g', lane = 'k'")
     handled: list[str | None] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
         handled.append(delivery.id)
 
-    async with serving(backend, handler, queue=backend.queue(backend.table(fifo=True), "g")) as (_, ledger):
+    async with serving(backend, handler, queue=backend.queue(backend.table(ordered=True), "g")) as (_, ledger):
         await until(lambda: len(reads) > 1)
         await backend.alter("UPDATE jobs SET headers = NULL WHERE id = 1")
         await until(lambda: ledger().acked == 2)

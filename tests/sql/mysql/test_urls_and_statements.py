@@ -74,7 +74,6 @@ def test_notification_options_are_rejected(more: dict[str, Any]) -> None:
 
 LEASED = Table("jobs", id="id", payload="body", locked_until="lease")
 PLAIN = Table("jobs", id="id", payload="body")
-FIFO = Table("jobs", id="id", payload="body", group="grp", fifo=True)
 
 
 @pytest.mark.parametrize(
@@ -83,13 +82,11 @@ FIFO = Table("jobs", id="id", payload="body", group="grp", fifo=True)
         (RowLock(), LEASED, "must be Lease"),
         (AdvisoryLock("k"), LEASED, "must be Lease"),
         (Lease(5.0), PLAIN, "needs a locked_until column"),
-        (RowLock("serializable"), FIFO, "must be 'read committed'"),
-        (AdvisoryLock("k"), FIFO, "FIFO"),
     ],
 )
 def test_claim_strategy_that_does_not_suit_the_table_is_rejected(claim: Any, table: Table[Any], why: str) -> None:
     with pytest.raises(ValueError, match=why):
-        SqlBroker("mysql://host/db").queue(table, group="a" if table.group else None, claim=claim)
+        SqlBroker("mysql://host/db").queue(table, claim=claim)
 
 
 def test_default_claim_strategy_depends_on_the_lease_column() -> None:

@@ -15,9 +15,8 @@ from links.sql import AdvisoryLock, SqlQueue
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.ledger import FinalStatus
 from tests.sql.postgres.internals import record_advisory_statements
-from tests.support.fifo_tables import Losses
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sql_links import bodies, open_limited_link, order, receive_exactly, receives_nothing
+from tests.support.sql_links import Losses, bodies, open_limited_link, order, receive_exactly, receives_nothing
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

@@ -24,7 +24,7 @@ CORE = [
     "postgres/test_row_lock",
 ]
 # Many other files set up their cases with functions or syntax that version 12 lacks.
-CONTRACTS_FOR_12 = ["conformance", "create", "ddl", "fifo", "idle", "isolation", "many_jobs", "outbox", "publish"]
+CONTRACTS_FOR_12 = ["conformance", "create", "ddl", "idle", "isolation", "many_jobs", "outbox", "publish"]
 SELECTION = ["-m", "postgres and not long", "-k", "not slow_handler"]
 
 

@@ -171,14 +171,13 @@ async def test_a_table_that_is_repaired_during_start_up_does_not_vouch_for_the_o
     ids=["identity", "default"],
 )
 async def test_a_cached_sequence_is_reported_where_ids_decide_the_order(database, change):
-    async def warnings(table, group=None):
-        found = await check(Subscription(SqlBroker(database).queue(table, group=group), reject))
+    async def warnings(table):
+        found = await check(Subscription(SqlBroker(database).queue(table), reject))
         return [each.text for each in found if "CACHE 20" in each.text]
 
     create(database, ["a"])
     PostgresTables(database).run(change)
     assert await warnings(Table.standard("a")) == []
-    assert await warnings(Table("a", id="id", payload="body", group="partition_key", fifo=True), "group")
     (warning,) = await warnings(ordered("a"))
     PostgresTables(database).run(warning.partition("; run ")[2])
     assert await warnings(ordered("a")) == []

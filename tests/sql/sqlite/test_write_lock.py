@@ -22,7 +22,7 @@ def connect(path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["plain", "ordered", "fifo", "advisory"])
+@pytest.mark.parametrize("kind", ["plain", "ordered", "advisory"])
 async def test_an_idle_worker_takes_no_write_lock(tmp_path, monkeypatch, kind):
     path = tmp_path / "shop.db"
     broker = SqlBroker(path, poll_interval=0.01)
@@ -30,7 +30,6 @@ async def test_an_idle_worker_takes_no_write_lock(tmp_path, monkeypatch, kind):
     options = {
         "plain": {},
         "ordered": {"ordered": True},
-        "fifo": {"table": Table("orders", **roles, locked_until="lease", group="queue", fifo=True)},
         "advisory": {"source": broker.queue(Table("orders", **roles), claim=AdvisoryLock("order-{id}"))},
     }
     job = Job("orders", int, **options[kind])
