@@ -31,7 +31,7 @@ import rich.progress
 import trio
 
 from actors import Runtime, Subscription
-from links.sql import Lease, SqlBroker, Table
+from links.sql import Lease, SqlBroker, Table, insert
 from settlement import Ack, Backoff, Delivery, Drop, FailFast, Ledger, Outcome, Policy, Retry, RetryAfter
 
 ORDERS = Table(
@@ -249,16 +249,17 @@ def count_others(lines: Sequence[tuple[str, bytes]], database: Path) -> int:
     return len(stored - {key for key, _ in lines})
 
 
-async def publish(broker: SqlBroker, lines: Sequence[tuple[str, bytes]], database: Path) -> int:
-    """Publish the lines that no earlier run has published, and return their number."""
-    with closing(sqlite3.connect(database)) as connection:
-        dead_ids = {key for (key,) in connection.execute("SELECT id FROM dead_orders")}
-    publisher = broker.publisher(ORDERS)
-    new = 0
-    for key, line in lines:
-        if key not in dead_ids:
-            new += await publisher.publish_once(key, line)
-    return new
+def publish(lines: Sequence[tuple[str, bytes]], database: Path) -> int:
+    """Publish the lines that no earlier run has published, in one transaction, and return their number."""
+    with closing(sqlite3.connect(database, timeout=10.0)) as connection, connection:
+        connection.execute("BEGIN IMMEDIATE")  # so that no other run publishes between the read and the inserts
+        stored = {key for (key,) in connection.execute("SELECT id FROM orders UNION SELECT id FROM dead_orders")}
+        before = len(stored)
+        for key, line in lines:
+            if key not in stored:
+                insert(connection, ORDERS, line, id=key)
+                stored.add(key)
+    return len(stored) - before
 
 
 def snapshot(runtime: Runtime) -> dict[str, Ledger]:
@@ -306,8 +307,7 @@ async def run(
             f"resuming: {before.open} orders from an earlier run are open, of which {before.in_flight} were in flight"
         )
     broker = SqlBroker(f"sqlite:///{database}")
-    async with broker.connect():
-        new = await publish(broker, lines, database)
+    new = publish(lines, database)
     output(f"published {new} of {len(lines)} lines as new orders")
     half = before.finished + (total - before.finished - before.dead) // 2
     starts: list[dict[str, Ledger]] = []

@@ -107,7 +107,7 @@ class SqlBroker(Broker):
       The scheme may also be `mysql2` or `trilogy`.
 
     MySQL is accepted from 8.0.1, but the SQL that creates tables needs 8.0.13. In releases before 8.0.33, `ALTER TABLE`
-    can fail on those tables, `insert(once=True)` can need further privileges, and a session can outlive `KILL`.
+    can fail on those tables, and a session can outlive `KILL`.
 
     Connections are opened on demand, and closed within 30 seconds of their last use. Heartbeats keep a server's idle
     timeouts from ending a session that is in use. A lost server is tried again every second if a queue uses leases. A

@@ -20,7 +20,6 @@ from links.sql.model.codec import dump_headers, load_row, name_of
 from links.sql.tables.table import InboxColumns, Table, inserting_module, only_payloads_differ, roles_in_sets
 from links.sql.transaction import SqlConnection
 from links.sql.writing.connection_types import Awaited, Blocking
-from links.sql.writing.explicit_ids import review_insert
 from links.sql.writing.frameworks import ApplicationCall, Target, commits_at_once
 from links.sql.writing.inbox_ids import MessageId, Unstorable, as_text, text_problem
 from links.sql.writing.inserter import ApplicationRow, Inserter, Notify, Style, When, column_for
@@ -44,7 +43,6 @@ def application_row(
     group: str | None,
     when: When | None = None,
     row_id: Any = None,
-    once: bool = False,
     priority: int | None = None,
     unique_key: str | None = None,
     action: KeyAction | None = None,
@@ -64,8 +62,6 @@ def application_row(
     if action is not None:
         check_unique_key(unique_key)
         check_table_for(table, action)
-        if once:
-            raise ValueError("pass either once=True or unique_key, not both")
 
     columns = {} if action is KeyAction.CANCEL else _message(table, body)
     message = OutgoingMessage(b"", headers, key, priority=priority)  # omits the read-only headers of a delivery
@@ -90,11 +86,7 @@ def application_row(
         if role != "retry_after":  # The due time goes into `ApplicationRow.due`, for the dialect to convert.
             columns[column] = value
 
-    if once and columns.get(table.id) is None:
-        raise ValueError(f"once=True needs an id to detect a duplicate row in {table.name!r}; pass id=…")
-    if once:
-        review_insert(table, columns[table.id], columns.get(table.partition_key or ""))
-    row = ApplicationRow(table, columns, when, once, keyed=action, closes=after)
+    row = ApplicationRow(table, columns, when, keyed=action, closes=after)
     return row if action is KeyAction.CANCEL else row.completed()
 
 
@@ -184,7 +176,6 @@ class _MessageOptions(TypedDict, total=False):
 
 class _NewRowOptions(_MessageOptions, total=False):
     id: Any
-    once: bool
     unique_key: str | None
 
 
@@ -362,7 +353,6 @@ def insert(
     delay: Duration | None = None,
     due: datetime | None = None,
     id: Any = None,  # noqa: A002 -- the role's name
-    once: bool = False,
     priority: int | None = None,
     unique_key: str | None = None,
     member_of: str | None = None,
@@ -404,7 +394,6 @@ def insert(
         delay: How long to postpone delivery by the database's clock, as non-negative seconds or a `timedelta`.
         due: The earliest delivery time, as a timezone-aware `datetime`. Cannot be combined with `delay`.
         id: The row's id. By default the database generates it.
-        once: Whether to skip the insert if a row with this id exists.
         priority: Lower values are claimed first. Needs a `priority` column.
         unique_key: Skip the insert if a row has this key. See `SqlPublisher.publish_unique`.
         member_of: The name of the job set that the message joins. Needs `Job(…, member=True)`.
@@ -419,7 +408,7 @@ def insert(
             They are counted with advisory locks that nobody waits for, whose first of two keys is 1953721967.
 
     Returns:
-        True if the row was inserted, or False if it was skipped because of `once` or `unique_key`. With an async
+        True if the row was inserted, or False if it was skipped because of `unique_key`. With an async
         connection or session, including the one from `transaction`, you must await the result.
 
     Raises:
@@ -445,7 +434,6 @@ def insert(
         group=to.group,
         when=when,
         row_id=id,
-        once=once,
         priority=priority,
         unique_key=unique_key,
         member_of=member_of,
@@ -740,7 +728,6 @@ def insert_statement(
     delay: Duration | None = None,
     due: datetime | None = None,
     id: Any = None,  # noqa: A002 -- the role's name
-    once: bool = False,
     style: Style = "text",
     priority: int | None = None,
     unique_key: str | None = None,
@@ -752,7 +739,7 @@ def insert_statement(
         statement, parameters = insert_statement("postgresql", ORDERS, b"…")
         session.execute(sqlalchemy.text(statement), parameters)
 
-    The driver's row count is 0 if a trigger suppressed the insert or `once` or `unique_key` skipped it. On MySQL
+    The driver's row count is 0 if a trigger suppressed the insert or `unique_key` skipped it. On MySQL
     and MariaDB, a duplicate raises the driver's error 1062 instead, and you must make sure that `sql_mode` is strict.
     The statement sends no notification, so consumers find the row at their next poll.
 
@@ -768,7 +755,6 @@ def insert_statement(
         delay: How long to postpone delivery by the database's clock, as non-negative seconds or a `timedelta`.
         due: The earliest delivery time, as a timezone-aware `datetime`. Cannot be combined with `delay`.
         id: The row's id. By default the database generates it.
-        once: Whether to skip the insert if a row with this id exists.
         style: The placeholder style: `"text"` for `sqlalchemy.text`, or DB-API's `"named"` (`:name`) or `"pyformat"`
             (`%(name)s`).
         priority: Lower values are claimed first. Needs a `priority` column.
@@ -794,7 +780,6 @@ def insert_statement(
         group=to.group,
         when=due_time(delay, due),
         row_id=id,
-        once=once,
         priority=priority,
         unique_key=unique_key,
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from decimal import Context
@@ -31,9 +31,9 @@ from links.sql.writing.set_listing import needs_set_listing
 from links.sql.writing.unique_keys import KeyAction, check_table_for
 from links.storing_publisher import StoringPublisher
 from settlement.attempts import REPLAY_HEADER
-from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, publishable
+from settlement.delivery import Delivery, OutgoingMessage, publishable
 from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, WORKER_HEADER
-from settlement.outcomes import PARKED, Ack, Duration, Outcome, due_time
+from settlement.outcomes import PARKED, Ack, Outcome, due_time
 from settlement.sets import second_closing_job
 from settlement.sql import ID_HEADER
 
@@ -55,9 +55,9 @@ class SqlPublisher(StoringPublisher):
     Call `publish` or `publish_many`, or use unique keys with `publish_unique`, `replace` and `cancel`. Each message is
     a row, and is stored once its transaction has committed. Delays and due times follow the database's clock.
 
-    Concurrent calls of `publish` and `publish_unique` share round trips. On PostgreSQL, so do those of `publish_once`,
-    `cancel` and `replace`, unless that moves its message to the end of an ordered key. On MySQL and MariaDB, a
-    `publish` with `return_id` shares no statement.
+    Concurrent calls of `publish` and `publish_unique` share round trips. On PostgreSQL, so do those of `cancel` and
+    `replace`, unless that moves its message to the end of an ordered key. On MySQL and MariaDB, a `publish` with
+    `return_id` shares no statement.
     """
 
     checks_access = True
@@ -92,51 +92,6 @@ class SqlPublisher(StoringPublisher):
         """
         self._check(message)
         await self._insert([NewMessage(message, message.deliver_after)])
-
-    async def publish_once(
-        self,
-        id: Any,  # noqa: A002 -- the role's name
-        body: bytes,
-        headers: Mapping[str, bytes] = NO_HEADERS,
-        *,
-        key: str | None = None,
-        delay: Duration | None = None,
-        due: datetime | None = None,
-        priority: int | None = None,
-    ) -> bool:
-        """Insert a message with a given id, unless a row with that id exists.
-
-        Duplicates are detected only while the earlier row is in the table. Without a `processed_at` column, that row is
-        deleted as soon as it is finished. Use ids that the database cannot generate, such as negative numbers or text.
-        To detect duplicates by a key of your own while the database generates the ids, use `publish_unique`.
-
-        Args:
-            id: The value for the id column.
-            body: The message body. In row mode, a JSON object of column values.
-            headers: The message's headers.
-            key: The message's partition key.
-            delay: How long to postpone delivery. See `publish`.
-            due: The earliest delivery time. See `publish`.
-            priority: The message's priority. See `publish`.
-
-        Returns:
-            True if the row was inserted, or False if the id was already in use.
-
-        Raises:
-            ValueError: `delay` or `due` is invalid, or both are given.
-            PublishNotAccepted: Nothing was written. See `send` for the causes. Also raised if the id belongs to a
-                different message, and the database has probably generated it.
-            LinkBroken: The connection was lost and the result is unknown. Call again with the same id.
-            NotConnected: The broker is not open.
-
-        Cancellation:
-            An insert that has already started may still commit. Call again with the same id.
-        """
-        new = NewMessage(OutgoingMessage(body, headers, key, priority=priority), due_time(delay, due), id)
-        self._check(new.message)
-        insert = keyed_writes.InsertOnce(self.database.writer(self.table), self.group, new)
-        await self._run(insert)
-        return insert.inserted
 
     # --- for the runtime
 

@@ -12,7 +12,7 @@ from actors.admin import Filter
 from links.sql import Table, transaction
 from links.sql.admin.jobs import TableJobs
 from settlement.sql import Lease
-from tests.support.sql_databases import uncommitted
+from tests.support.sql_databases import insert_committed, uncommitted
 from tests.support.sql_variants import Backend, backends
 
 
@@ -62,7 +62,7 @@ async def test_ids_that_the_application_chooses(backend, id_type, monkeypatch):
     app.add(job)
     async with app.open(consume=False, create=True):
         for each in ids:
-            await app.broker.publisher(table).publish_once(each, b"lamp")
+            insert_committed(backend, table, b"lamp", id=each)
         assert (await app.jobs(job).delete(Filter(ids=[ids[0].upper()]))).done == 1
         assert [each.id for each in await app.jobs(job).list()] == ids[1:]
 

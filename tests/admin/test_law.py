@@ -104,7 +104,7 @@ async def test_within_a_database(backend, layout, id_type, ids, seed):
     elif layout.endswith("published"):
         await broker.create(letters := Table.standard("letters"))
         to = broker.publisher(letters)
-    law = Law(seed=seed, ours=ours, theirs=theirs, to=to, columns=() if table.payload else COLUMNS)
+    law = Law(seed=seed, ours=ours, theirs=theirs, to=to, backend=backend, columns=() if table.payload else COLUMNS)
     law.id_type = id_type if ids == "chosen" else None
     law.keeps_numbers = id_type == "integer" and layout not in ("publisher", "published")
     if layout == "rows published":

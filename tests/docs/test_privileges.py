@@ -31,7 +31,7 @@ def subscribe(broker):
 async def publish(broker):
     async with broker.connect():
         assert await broker.publisher(ORDERS).publish(b"d", return_id=True)
-        assert await broker.publisher(ORDERS).publish_once(-1, b"e")
+        await broker.publisher(ORDERS).publish(b"e")
 
 
 async def consume(broker):

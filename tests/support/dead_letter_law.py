@@ -11,7 +11,9 @@ import trio
 
 from actors import Subscription, open_runtime
 from actors.admin import DeadLetters, Filter, depth
+from links.sql.model.codec import load_row
 from settlement import Ack, DeadLetter, Drop, Policy, Retry
+from tests.support.sql_databases import insert_committed
 from tests.support.waiting import PATIENCE
 
 IDLE = 30
@@ -76,6 +78,7 @@ class Law:
         to: `Policy.dead_letter`, or None if the broker moves the messages.
         read_from: The `source` of `DeadLetters`.
         id_type: If set, some messages are published with ids of this type, which repeat.
+        backend: The database, in which those messages are inserted.
         id_conflict: If a replay cannot replace such an id when it is taken, the text with which it fails the message.
         keeps_numbers: Rows keep the numbers that the database gave them. Two of them that a filter has swapped may
             therefore return to the order in which they were published.
@@ -93,6 +96,7 @@ class Law:
     to: object
     read_from: object = None
     id_type: str | None = None
+    backend: object = None
     id_conflict: str | None = None
     keeps_numbers: bool = False
     columns: tuple = ()
@@ -191,13 +195,24 @@ class Law:
         for _ in range(self.rng.randint(5, 9)):
             message = self.invent(queue)
             if ids and self.rng.random() < 0.6:
-                if not await queue.publisher.publish_once(ids.pop(), message.body, message.headers, key=message.key):
+                if not self.insert(queue, ids.pop(), message):
                     assert self.ours.source.table.name == self.theirs.source.table.name
                     continue
                 self.with_chosen_id.add(message.number)
             else:
                 await queue.publisher.publish(message.body, message.headers, key=message.key)
             queue.waiting.append(message)
+
+    def insert(self, queue, row_id, message):
+        """Insert a message with a chosen id, and return whether that was free."""
+        table = queue.source.table
+        body = message.body if table.payload else load_row(message.body, lambda name: name == self.columns[0])
+        options = {"key": message.key, "group": queue.source.group, "id": row_id}
+        try:
+            insert_committed(self.backend, table, body, message.headers, **options)
+        except self.backend.driver.IntegrityError:
+            return False
+        return True
 
     def subscription(self, queue, handler):
         policy = Policy() if self.to is None else Policy(max_attempts=5, dead_letter=self.to, record_failure=True)

@@ -15,6 +15,7 @@ import pymysql
 import pytest
 from pymysql.constants import CLIENT
 
+from links.sql import insert
 from tests.support.mysql_fixtures import connect
 from tests.support.sql_variants import Backend
 from tests.support.sqlite_fixtures import Database, seconds
@@ -63,6 +64,13 @@ def application_connection(backend: Backend) -> Generator[Any, None, None]:
     with closing(connection):
         yield connection
         connection.rollback()  # close() does not wait for the server to release the transaction's locks
+
+
+def insert_committed(backend: Backend, *arguments: Any, **options: Any) -> None:
+    """Call `insert` in a transaction of its own."""
+    with application_connection(backend) as connection:
+        insert(connection, *arguments, **options)
+        connection.commit()
 
 
 @contextmanager

@@ -39,7 +39,6 @@ from links.sql.model.statements import Statements, all_of, null_or_past
 from links.sql.schemas.schema_cache import SchemaCache
 from links.sql.schemas.validate import listed
 from links.sql.tables.table import Table
-from links.sql.writing.explicit_ids import NEAR
 from links.sql.writing.publish import Insert, NewMessage
 from links.sql.writing.row_replay import restore_row
 from settlement.delivery import NO_HEADERS
@@ -49,6 +48,8 @@ from settlement.sql import ID_HEADER
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 T = TypeVar("T")
+_NEAR: Final = 1_000_000
+"""A sequence is expected to reach the ids that are less than this far ahead of it."""
 _PAGE: Final = 100
 """How many dead letters are read with one statement."""
 _SORTED: Final = 10_000
@@ -466,7 +467,7 @@ class TableBrowser(Browser):
         keys = {*self._renumbered}
         chosen = list[Any]()
         for each, row_id in zip(batch, ids, strict=True):
-            generated_soon = upcoming is not None and type(row_id) is int and upcoming <= row_id < upcoming + NEAR
+            generated_soon = upcoming is not None and type(row_id) is int and upcoming <= row_id < upcoming + _NEAR
             keep = not (generated_soon or name_of(row_id) in taken or each.delivery.key in keys)
             chosen.append(row_id if keep else None)
             taken.add(name_of(row_id))

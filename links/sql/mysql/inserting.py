@@ -1,6 +1,6 @@
 """INSERT statements for MySQL and MariaDB.
 
-A duplicate id or unique key is detected by its error. INSERT IGNORE would hide other errors too, and ON DUPLICATE KEY
+A duplicate unique key is detected by its error. INSERT IGNORE would hide other errors too, and ON DUPLICATE KEY
 UPDATE would match any unique index.
 """
 
@@ -218,14 +218,9 @@ class MysqlInserter(Inserter):
         schema: MysqlSchema,
         rows: Sequence[NewRow],
         *,
-        once: str | None,
         returning: str | None,
         end: str = "",
     ) -> Result:
-        if once and schema.partitioned and schema.narrowest_key(once) != 1:
-            raise PublishNotAccepted(
-                f"table {schema.name!r} has no unique constraint on {once!r} alone to detect a duplicate; use publish()"
-            )
         self.check_size(session, schema.name, rows[0])
         bind = Binding("pyformat", DDL.quote)
 
@@ -331,14 +326,7 @@ class MysqlInserter(Inserter):
         except Exception as error:
             if code_of(_as_pymysql(error)) == _TOO_MANY_ROWS:
                 await self._check_modes(connection, [row])  # noqa: ASYNC120 -- the driver blocks
-            duplicate = _is_duplicate(error)
-            bind = Binding("pyformat", DDL.quote)
-            if duplicate and row.once:
-                # A locking read also sees rows newer than a REPEATABLE READ snapshot. The INSERT already has the lock.
-                exists = f"{bind.exists(row)} LOCK IN SHARE MODE"
-                if (await self.execute(connection, exists, bind.values)).rows:  # noqa: ASYNC120 -- it blocks
-                    return False
-            if duplicate and row.keyed is KeyAction.KEEP:
+            if row.keyed is KeyAction.KEEP and _is_duplicate(error):
                 return False
             raise
         if not row.returning:

@@ -42,8 +42,8 @@ class MysqlSharedWrites(SharedWrites):
     def __init__(self, insert_rows: Callable[..., Awaitable[Result]]) -> None:
         self._insert_rows = insert_rows
 
-    def can_identify(self, column: Column, value: Any) -> bool:
-        return not value.endswith(" ")
+    def can_identify(self, column: Column, key: str) -> bool:
+        return not key.endswith(" ")
 
     async def insert_keyed(
         self,
@@ -64,7 +64,7 @@ class MysqlSharedWrites(SharedWrites):
             async with session.atomic_after(holders) as (before,):
                 used: set[str] = {keys[position - 1] for position, _ in before.rows}
                 if new := [key for key in keys if key not in used]:
-                    await self._insert_rows(session, schema, [rows[key] for key in new], once=None, returning=None)
+                    await self._insert_rows(session, schema, [rows[key] for key in new], returning=None)
                 if new and (ahead or schema.suppresses_writes):
                     after = (await session.execute(*holders)).rows
                     written_in_time: set[str] = {keys[position - 1] for position, is_due in after if not is_due}

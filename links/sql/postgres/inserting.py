@@ -80,9 +80,7 @@ def _expression(schema: PostgresSchema, column: PostgresColumn, value: Any, plac
     return f"{placeholder}::{column.cast}" if isinstance(value, str) else placeholder
 
 
-def _insert(
-    schema: PostgresSchema, rows: Sequence[NewRow], *, once: str | None = None, returning: str | None, end: str = ""
-) -> Query:
+def _insert(schema: PostgresSchema, rows: Sequence[NewRow], *, returning: str | None, end: str = "") -> Query:
     """Return an INSERT of rows that have the same columns. Several rows are bound as one array per column."""
     parameters: dict[str, Any] = {}
     expressions = list[str]()
@@ -97,8 +95,6 @@ def _insert(
     if not single:
         given = f"unnest({', '.join(arrays)}) WITH ORDINALITY AS g({', '.join(parameters)}, n)"
         source = f"SELECT {', '.join(expressions)} FROM {given} ORDER BY g.n"
-    if once:
-        source += f" ON CONFLICT ({schema[once].sql}) DO NOTHING"
     return schema.insert(rows[0], source + end, returning=returning), parameters
 
 
@@ -220,12 +216,11 @@ class PostgresInserter(Inserter):
         schema: PostgresSchema,
         rows: Sequence[NewRow],
         *,
-        once: str | None,
         returning: str | None,
         end: str = "",
     ) -> Result:
         self.check_size(session, schema.name, rows[0])
-        sql, parameters = _insert(schema, rows, once=once, returning=returning, end=end)
+        sql, parameters = _insert(schema, rows, returning=returning, end=end)
         return await session.execute(sql, parameters)
 
     def statement(self, row: ApplicationRow, style: Style, *, notify: bool = False) -> tuple[str, dict[str, Any]]:
@@ -245,7 +240,7 @@ class PostgresInserter(Inserter):
                 guard = _text_guard(table, column, bind)
         columns |= {bind.name(column): _time(table, column, when, bind) for column, when in row.times.items()}
         source = f"({', '.join(columns)}) OVERRIDING SYSTEM VALUE VALUES ({', '.join(columns.values())})"
-        conflict = f" ON CONFLICT ({bind.name(table.id)}) DO NOTHING" if row.once else self.on_conflict(row, style)
+        conflict = self.on_conflict(row, style)
         returned = [bind.name(table.id)] if row.returning else []
         if notify:
             returned.append(_notifying(row, bind))
@@ -355,9 +350,6 @@ class PostgresInserter(Inserter):
                 await self.notify(connection, row)
             return (result.value,) if row.returning else True
         if row.keyed:
-            return False
-        bind = Binding("pyformat", DDL.quote)
-        if row.once and (await self.execute(connection, bind.exists(row), bind.values)).rows:
             return False
         raise insert_suppressed(row.table.name)
 

@@ -1,6 +1,6 @@
-"""Serve concurrent writes by id or unique key with one statement.
+"""Serve concurrent writes by unique key with one statement.
 
-Calls such as `publish_once` and `publish_unique` each need an answer of their own, but a transaction for each is slow.
+Calls such as `publish_unique` and `replace` each need an answer of their own, but a transaction for each is slow.
 So one statement writes all their rows, and its RETURNING clause says whose were written.
 
 These statements cover the usual results only. A write that gets no result here has changed nothing, and runs again
@@ -17,8 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, cast
-from uuid import UUID
+from typing import Any, cast
 
 from links.sql.model.schema import Column
 from links.sql.model.session import Query, Result, StatementFailed
@@ -31,13 +30,6 @@ from links.sql.writing.inserter import Binding, NewRow, SharedWrites, column_for
 from links.sql.writing.unique_keys import KeyAction, Now, UniqueKeySql
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
-
-_EXACT: Final[Mapping[type, Collection[str]]] = {
-    int: ("int2", "int4", "int8"),
-    str: ("text", "varchar"),
-    UUID: ("uuid",),
-}
-"""For each Python type of an id or key, the column types that return such a value exactly as it was given."""
 
 
 class _KeysSql(UniqueKeySql):
@@ -78,26 +70,19 @@ class _KeysSql(UniqueKeySql):
 
 
 class PostgresSharedWrites(SharedWrites):
-    """Serves concurrent writes by id or unique key with one statement. `insert` builds an INSERT of several rows."""
+    """Serves concurrent writes by unique key with one statement. `insert` builds an INSERT of several rows."""
 
-    calls = ("return_id", "publish_once", *(action.value for action in KeyAction))
+    calls = ("return_id", *(action.value for action in KeyAction))
 
     def __init__(self, insert: Callable[..., Query]) -> None:
         self._insert = insert
 
-    def can_identify(self, column: Column, value: object) -> bool:
-        """Return whether a column returns an id or key unchanged, so that a result can be matched with its call.
+    def can_identify(self, column: Column, key: str) -> bool:
+        """Return whether a column returns a key unchanged, so that a result can be matched with its call.
 
         Text that ends in a space may change, because a varchar drops the spaces that exceed its length.
         """
-        exact = cast("PostgresColumn", column).base_type in _EXACT.get(type(value), ())
-        return exact and not (isinstance(value, str) and value.endswith(" "))
-
-    async def insert_once(
-        self, session: PostgresSession, schema: PostgresSchema, column: str, rows: Mapping[Any, NewRow]
-    ) -> Mapping[Any, bool]:
-        insert = self._insert(schema, [*rows.values()], once=column, returning=column)
-        return await _write(session, [insert], _returned, required=rows if schema.suppresses_writes else None)
+        return cast("PostgresColumn", column).base_type in ("text", "varchar") and not key.endswith(" ")
 
     async def insert_keyed(
         self,
@@ -156,9 +141,9 @@ async def _write(
     *,
     required: Collection[Any] | None,
 ) -> dict[Any, bool]:
-    """Run statements in one transaction, and return the result for each id or key, as `read` derives it.
+    """Run statements in one transaction, and return the result for each key, as `read` derives it.
 
-    If `required` is None, they commit in the same round trip. Otherwise they commit only if exactly those ids or keys
+    If `required` is None, they commit in the same round trip. Otherwise they commit only if exactly those keys
     have results, and else `StatementFailed` is raised.
     """
     if required is None:

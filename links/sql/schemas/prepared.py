@@ -96,11 +96,6 @@ async def retrying(
     return await operation()
 
 
-async def row_exists(session: Session, schema: TableSchema[Column], column: str, value: Any) -> bool:
-    """Return whether a row has this value in its id column."""
-    return bool((await session.execute(schema.exists(column), {"id": value})).rows)
-
-
 class _Inspection(NamedTuple):
     """The cached result of a queue's successful validation.
 

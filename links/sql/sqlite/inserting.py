@@ -100,15 +100,12 @@ class SqliteInserter(Inserter):
         schema: SqliteSchema,
         rows: Sequence[NewRow],
         *,
-        once: str | None,
         returning: str | None,
         end: str = "",
     ) -> Result:
         self.check_size(session, schema.name, rows[0])
         names = [f"v{index}" for index in range(len(rows[0]))]
         sql = schema.insert(rows[0], f"VALUES ({', '.join(f'%({name})s' for name in names)}){end}")
-        if once:
-            sql += f" ON CONFLICT ({schema[once].sql}) DO NOTHING"
         values = [(*(each.offset if type(each) is FromNow else each for each in row.values()),) for row in rows]
         if len(rows) == 1:
             return await session.execute(sql, dict(zip(names, values[0], strict=True)))
@@ -121,7 +118,7 @@ class SqliteInserter(Inserter):
         columns = {bind.name(name): bind.value(value) for name, value in row.columns.items()}
         columns |= {bind.name(name): _time(table, name, when, bind) for name, when in row.times.items()}
         source = f"({', '.join(columns)}) VALUES ({', '.join(columns.values())})" if columns else "DEFAULT VALUES"
-        conflict = f" ON CONFLICT ({bind.name(table.id)}) DO NOTHING" if row.once else self.on_conflict(row, style)
+        conflict = self.on_conflict(row, style)
         return f"INSERT OR ABORT INTO {bind.name(*split_name(table.name))} {source}{conflict}", bind.values
 
     async def execute(self, connection: Any, sql: str, values: Parameters) -> Result:
@@ -176,13 +173,10 @@ class SqliteInserter(Inserter):
 
     async def insert(self, connection: sqlite3.Connection | ProxyConnection, row: ApplicationRow) -> Any:
         row = await self._completed(connection, row)
-        bind = Binding("named", quote)
         result = await self.execute(connection, *self.statement(row, "named"))
         if result.rowcount > 0:
             return (await self._new_id(connection, row, result.last_id),) if row.returning else True
         if row.keyed:
-            return False
-        if row.once and (await self.execute(connection, bind.exists(row), bind.values)).rows:
             return False
         raise insert_suppressed(row.table.name)
 

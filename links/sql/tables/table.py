@@ -462,7 +462,7 @@ class Table(Generic[R]):
 
         Args:
             name: The table's name.
-            id_type: `"text"` or `"uuid"` for a table whose ids you choose, as with `SqlPublisher.publish_once`.
+            id_type: `"text"` or `"uuid"` for ids that the library generates, or that you pass to `insert`.
             priority: Whether to add the column `priority`.
             unique_key: Whether to add the column `unique_key`.
             ordered: Whether each key's rows are consumed in order. This adds indexes, but no column.

@@ -19,7 +19,7 @@ from links.sql.connections.runner import BlockScoped, run_blocking
 from links.sql.model.schema import Column
 from links.sql.model.session import Parameters, ProxyConnection, Result
 from links.sql.model.statements import no_unique_index
-from links.sql.tables.table import Table, defaults_of, split_name
+from links.sql.tables.table import Table, defaults_of
 from links.sql.tables.times import NOW
 from links.sql.writing.known_tables import Facts, facts_of, forgetting
 from links.sql.writing.set_listing import SetListing, needs_set_listing
@@ -66,7 +66,6 @@ class ApplicationRow(NamedTuple):
         table: The destination.
         columns: The values, except for the due time.
         due: When the row is due, or None to omit that column.
-        once: Whether to skip the insert if the id exists.
         returning: Converts the id, if the caller needs that.
         stamped: The columns to set to the current time.
         keyed: What to do about a row that has the same unique key, if this one has such a key.
@@ -77,7 +76,6 @@ class ApplicationRow(NamedTuple):
     table: Table[Any]
     columns: Mapping[str, Any]
     due: When | None
-    once: bool
     returning: Callable[[Any], Any] | None = None
     stamped: Sequence[str] = ()
     keyed: KeyAction | None = None
@@ -198,35 +196,23 @@ class Binding:
             return quoted.replace(":", "\\:")
         return quoted
 
-    def exists(self, row: ApplicationRow) -> str:
-        """Return a query for the row that has this row's id."""
-        table = self.name(*split_name(row.table.name))
-        key = self.value(row.columns[row.table.id])
-        return f"SELECT 1 FROM {table} WHERE {self.name(row.table.id)} = {key}"  # noqa: S608 -- quoted and bound
-
 
 class SharedWrites(ABC):
-    """Writes for several concurrent calls at once, each of which has its own id or unique key.
+    """Writes for several concurrent calls at once, each of which has its own unique key.
 
     The rows have the same columns and value types. Each method returns, for the calls that it has served, whether their
     rows were written. It changes nothing for the others, and nothing at all if it raises `StatementFailed`.
     """
 
     calls: ClassVar[Collection[str]]
-    """The names of the publisher's calls that this dialect can merge, such as "publish_once".
+    """The names of the publisher's calls that this dialect can merge, such as "cancel".
 
     "return_id" means that `Inserter.insert_rows` returns the ids of several rows.
     """
 
     @abstractmethod
-    def can_identify(self, column: Column, value: Any) -> bool:
-        """Return whether a column stores an id or key exactly, so that a result row can be matched with its call."""
-
-    async def insert_once(
-        self, session: Any, schema: Any, column: str, rows: Mapping[Any, NewRow]
-    ) -> Mapping[Any, bool]:
-        """Insert the rows whose ids, in `column`, are not in use."""
-        raise NotImplementedError
+    def can_identify(self, column: Column, key: str) -> bool:
+        """Return whether a column stores a unique key exactly, so that a result row can be matched with its call."""
 
     @abstractmethod
     async def insert_keyed(
@@ -258,7 +244,7 @@ class Inserter(ABC):
     """The placeholder style of the application's driver."""
     unique_keys: ClassVar[type[UniqueKeySql]] = UniqueKeySql
     shared: SharedWrites | None = None
-    """The dialect's statements for merging concurrent writes by id or unique key, if it has any."""
+    """The dialect's statements for merging concurrent writes by unique key, if it has any."""
     locks_what_inserts_read: ClassVar[bool] = False
     """Whether an INSERT locks the rows and gaps that its subquery reads, so that other writers would wait."""
     max_parameters: ClassVar[float] = math.inf
@@ -275,7 +261,7 @@ class Inserter(ABC):
         """Return an expression for a time that is right for a column, whatever its type, on any connection."""
 
     def shares(self, call: str) -> bool:
-        """Return whether the dialect can merge concurrent calls of this name, such as "publish_once"."""
+        """Return whether the dialect can merge concurrent calls of this name, such as "cancel"."""
         return self.shared is not None and call in self.shared.calls
 
     def key_sql(self, row: ApplicationRow, style: Style) -> UniqueKeySql:
@@ -317,18 +303,10 @@ class Inserter(ABC):
 
     @abstractmethod
     async def insert_rows(
-        self,
-        session: Any,
-        schema: Any,
-        rows: Sequence[NewRow],
-        *,
-        once: str | None,
-        returning: str | None,
-        end: str = "",
+        self, session: Any, schema: Any, rows: Sequence[NewRow], *, returning: str | None, end: str = ""
     ) -> Result:
         """Insert rows that have the same columns and value types, in order.
 
-        `once` names the id column if a duplicate id is expected; the row may then be skipped instead of rejected.
         `end` is a result of `UniqueKeySql.on_conflict`. A row above `max_bytes` comes alone, and needs `check_size`.
         """
 

@@ -1,6 +1,6 @@
-"""Insert, replace or cancel a row by its id or unique key, on the library's connections.
+"""Insert, replace or cancel a row by its unique key, on the library's connections.
 
-Each call of `publish_once`, `publish_unique`, `replace` or `cancel` needs its own answer, such as "the key was in use",
+Each call of `publish_unique`, `replace` or `cancel` needs its own answer, such as "the key was in use",
 and its own error. But a transaction for each call is slow when many arrive together.
 
 So where the dialect has `SharedWrites`, the executor passes waiting calls of one kind, table and group to the first
@@ -23,22 +23,20 @@ alone, and the other two calls would have been untried.
 from __future__ import annotations
 
 import contextlib
-from abc import abstractmethod
 from collections.abc import Hashable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Any
-from uuid import UUID
 
 from links.errors import PublishNotAccepted
 from links.sql.connections.submissions import Call
 from links.sql.model.operation import Lane, Merged
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Row, Session, StatementFailed
-from links.sql.schemas.prepared import retrying, row_exists
+from links.sql.schemas.prepared import retrying
 from links.sql.schemas.validate import unique_key_problem
 from links.sql.tables.table import Table
-from links.sql.writing.inserter import Binding, NewRow, SharedWrites, column_for, insert_suppressed
+from links.sql.writing.inserter import Binding, NewRow, column_for
 from links.sql.writing.publish import (
     MAX_MERGED_BYTES,
     ROW_OVERHEAD,
@@ -60,13 +58,10 @@ def _now(schema: TableSchema[Column], name: str, _: Binding) -> str:
     return time_column(schema, name).time.now
 
 
-def _row(table: Table[Any], group: str | None, column: str, value: Any) -> Row | None:
-    """Tell the scheduler which row a call may lock. An id is unique in the table, but a key only within its group."""
-    if not isinstance(value, Hashable):
-        return None
-    if table.group and column != table.id:
-        return Row(table.name, ((table.group, group), (column, value)))
-    return Row(table.name, ((column, value),))
+def _row(table: Table[Any], group: str | None, key: str) -> Row:
+    """Tell the scheduler which row a call may lock. A key is unique only within its group."""
+    has_key = column_for(table, "unique_key"), key
+    return Row(table.name, ((table.group, group), has_key) if table.group else (has_key,))
 
 
 async def _statements(
@@ -82,136 +77,11 @@ async def _statements(
     return inserter.unique_keys(writer.table, group, key, partial(Binding, "pyformat", inserter.quote))
 
 
-class _Identified(Insert):
-    """The base of the inserts of one message whose row is identified by an id or a unique key.
-
-    `identity` is that id or key, and `column` stores it. The answer is in `inserted`, which starts as False.
-    """
-
-    _call = "publish_once"
-    """The name of the publisher's call, as `SharedWrites.calls` lists it."""
-
-    def __init__(self, writer: TableWriter, group: str | None, new: NewMessage, column: str, identity: Any) -> None:
-        self._column = column
-        self.identity = identity
-        super().__init__(writer, group, [new])
-        self.lane = self.lane._replace(row=_row(writer.table, group, column, identity))
-
-    def _merges_as(self) -> Hashable:
-        """Return what calls must have in common to be merged, or None if this call must run alone."""
-        return (self._call, self._group) if self._writer.inserter.shares(self._call) else None
-
-    def row(self, schema: TableSchema[Column]) -> NewRow:
-        """Build the column values for this call's message."""
-        return self._writer.row(schema, self._group, self._messages[0])
-
-    def _is_checked(self, schema: TableSchema[Column]) -> bool:
-        """Return whether a call that ran alone has found this version of the table suitable."""
-        return self._writer.is_checked
-
-    @abstractmethod
-    async def _share(
-        self, shared: SharedWrites, session: Session, schema: TableSchema[Column], rows: Mapping[Any, NewRow]
-    ) -> Mapping[Any, bool]:
-        """Write the rows of merged calls. For each identity that got an answer, return whether its row was written."""
-
-    def served(self, schema: TableSchema[Column], *, inserted: bool) -> None:
-        """Record this call's answer: whether its row was written."""
-        self.inserted = inserted
-
-    async def run_merged(self, session: Session, operations: Sequence[_Identified]) -> Merged:
-        """Write the rows of several calls at once: one for each identity, of one shape, and up to a size limit."""
-        shared = self._writer.inserter.shared
-        schema = self._writer.cache.known
-        if shared is None or schema is None or not self._is_checked(schema):
-            return Merged(untried=operations[1:])  # The first call runs alone, and checks the table.
-
-        chosen = dict[Any, _Identified]()
-        rows = dict[Any, NewRow]()
-        later = list[_Identified]()
-        shape = None
-        room = min(MAX_MERGED_BYTES, self._writer.inserter.max_bytes(session))
-        for each in operations:
-            if not shared.can_identify(schema[self._column], each.identity):
-                continue
-            # A call whose row cannot be built gets its error when it runs alone.
-            with contextlib.suppress(PublishNotAccepted, StatementFailed):
-                row = each.row(schema)
-                if not chosen:
-                    shape = shape_of(row)
-                size = len(each._messages[0].message.body) + ROW_OVERHEAD  # noqa: SLF001 -- the same class
-                if chosen and (each.identity in chosen or shape_of(row) != shape or size > room):
-                    later.append(each)
-                else:
-                    chosen[each.identity] = each
-                    rows[each.identity] = row
-                    room -= size
-
-        results: Mapping[Any, bool] = {}
-        if rows:
-            with contextlib.suppress(StatementFailed):
-                # Every process writes in the order of the identities, so that two do not deadlock.
-                results = await self._share(shared, session, schema, dict(sorted(rows.items())))
-
-        done = {key: chosen[key] for key in chosen if key in results}
-        for identity, each in done.items():
-            each.served(schema, inserted=results[identity])
-        # Whatever the result of the first `publish_unique` for a key, the key is in use now, which answers the others.
-        copies = {each for each in later if self._call == KeyAction.KEEP.value and each.identity in done}
-        return Merged([*done.values(), *copies], [each for each in later if each not in copies])
-
-
-class InsertOnce(_Identified):
-    """The operation of `publish_once`: insert a message with a given id, unless a row has that id."""
-
-    def __init__(self, writer: TableWriter, group: str | None, new: NewMessage) -> None:
-        schema = writer.cache.known
-        textual = schema and writer.table.id in schema and schema[writer.table.id].textual
-        identity = str(new.id) if textual and type(new.id) in (int, UUID) else new.id
-        super().__init__(writer, group, new, writer.table.id, identity)
-
-    async def _share(
-        self, shared: SharedWrites, session: Session, schema: TableSchema[Column], rows: Mapping[Any, NewRow]
-    ) -> Mapping[Any, bool]:
-        for row_id in rows:
-            await self._writer.explicit_ids.review(session, schema, row_id)
-        return await shared.insert_once(session, schema, self._column, rows)
-
-    def served(self, schema: TableSchema[Column], *, inserted: bool) -> None:
-        self.inserted = inserted
-        if inserted:
-            self._writer.explicit_ids.inserted(schema, self.identity, (self._group, self._messages[0].message.key))
-
-    async def _insert_one(self, session: Session, schema: TableSchema[Column]) -> None:
-        writer = self._writer
-        self.inserted = False
-        writer.check(schema)
-        row = self.row(schema)
-        exists = partial(row_exists, session, schema, self._column, row.get(self._column))
-        await writer.explicit_ids.review(session, schema, self.identity)
-
-        try:
-            # Whatever a trigger writes in place of the row must be rolled back.
-            async with session.atomic() if schema.suppresses_writes else contextlib.nullcontext():
-                result = await writer.inserter.insert_rows(session, schema, [row], once=self._column, returning=None)
-                inserted = bool(result.rowcount)
-                if not inserted and not await exists():
-                    raise insert_suppressed(schema.name)
-        except StatementFailed as error:
-            # If no row has the id, a duplicate is in another unique column, and that is an error.
-            if not (Failure.DUPLICATE in error.failure and await exists()):  # noqa: ASYNC120
-                raise
-            inserted = False
-
-        if not inserted:
-            await writer.explicit_ids.check_duplicate(session, schema, row)
-        self.served(schema, inserted=inserted)
-
-
-class KeyedInsert(_Identified):
+class KeyedInsert(Insert):
     """The operation of `publish_unique` and `replace`: write one message under a unique key.
 
-    With `ahead`, which schedules use, the message is written only if it is not due yet.
+    The answer is in `inserted`, which starts as False. With `ahead`, which schedules use, the message is written only
+    if it is not due yet.
     """
 
     def __init__(
@@ -219,41 +89,75 @@ class KeyedInsert(_Identified):
     ) -> None:
         self._action = action
         self._ahead = ahead
-        self._call = action.value
-        super().__init__(writer, group, new, column_for(writer.table, "unique_key"), key)
+        self._column = column_for(writer.table, "unique_key")
+        self.key = key
+        super().__init__(writer, group, [new])
+        self.lane = self.lane._replace(row=_row(writer.table, group, key))
 
     def _merges_as(self) -> Hashable:
+        """Return what calls must have in common to be merged, or None if this call must run alone."""
         if self._action is KeyAction.REPLACE and self._table.ordered:
             return None  # The message must go last in a new row, but a merged write replaces rows in place.
-        kind = super()._merges_as()
-        return None if kind is None else (kind, self._ahead)
+        return (self._action, self._group, self._ahead) if self._writer.inserter.shares(self._action.value) else None
 
     def row(self, schema: TableSchema[Column]) -> NewRow:
-        return super().row(schema) | {self._column: self.identity}
+        """Build the column values for this call's message."""
+        return self._writer.row(schema, self._group, self._messages[0]) | {self._column: self.key}
 
-    def _is_checked(self, schema: TableSchema[Column]) -> bool:
-        return self._writer.unique_in is schema
+    async def run_merged(self, session: Session, operations: Sequence[KeyedInsert]) -> Merged:
+        """Write the rows of several calls at once: one for each key, of one shape, and up to a size limit."""
+        shared = self._writer.inserter.shared
+        schema = self._writer.cache.known
+        if shared is None or schema is None or self._writer.unique_in is not schema:
+            return Merged(untried=operations[1:])  # The first call runs alone, and checks the table.
 
-    async def _share(
-        self, shared: SharedWrites, session: Session, schema: TableSchema[Column], rows: Mapping[Any, NewRow]
-    ) -> Mapping[Any, bool]:
-        return await shared.insert_keyed(
-            session, schema, self._table, self._group, rows, action=self._action, ahead=self._ahead
-        )
+        chosen = dict[str, KeyedInsert]()
+        rows = dict[str, NewRow]()
+        later = list[KeyedInsert]()
+        shape = None
+        room = min(MAX_MERGED_BYTES, self._writer.inserter.max_bytes(session))
+        for each in operations:
+            if not shared.can_identify(schema[self._column], each.key):
+                continue
+            # A call whose row cannot be built gets its error when it runs alone.
+            with contextlib.suppress(PublishNotAccepted, StatementFailed):
+                row = each.row(schema)
+                if not chosen:
+                    shape = shape_of(row)
+                size = len(each._messages[0].message.body) + ROW_OVERHEAD  # noqa: SLF001 -- the same class
+                if chosen and (each.key in chosen or shape_of(row) != shape or size > room):
+                    later.append(each)
+                else:
+                    chosen[each.key] = each
+                    rows[each.key] = row
+                    room -= size
+
+        results: Mapping[str, bool] = {}
+        if rows:
+            rows = dict(sorted(rows.items()))  # Every process writes in this order, so that two do not deadlock.
+            with contextlib.suppress(StatementFailed):
+                results = await shared.insert_keyed(
+                    session, schema, self._table, self._group, rows, action=self._action, ahead=self._ahead
+                )
+
+        done = {key: chosen[key] for key in chosen if key in results}
+        for key, each in done.items():
+            each.inserted = results[key]
+        # Whatever the result of the first `publish_unique` for a key, the key is in use now, which answers the others.
+        copies = {each for each in later if self._action is KeyAction.KEEP and each.key in done}
+        return Merged([*done.values(), *copies], [each for each in later if each not in copies])
 
     async def _insert_one(self, session: Session, schema: TableSchema[Column]) -> None:
         writer = self._writer
         table = self._table
         action = self._action
-        sql = await _statements(writer, self._group, self.identity, session, schema)
+        sql = await _statements(writer, self._group, self.key, session, schema)
         row = self.row(schema)
         conflict = sql.on_conflict(action, row)
 
         async def write() -> bool:
             try:
-                result = await writer.inserter.insert_rows(
-                    session, schema, [row], once=None, returning=None, end=conflict
-                )
+                result = await writer.inserter.insert_rows(session, schema, [row], returning=None, end=conflict)
             except StatementFailed as error:
                 # Without a conflict clause, as on MySQL, a key that is in use causes an error.
                 if conflict or Failure.DUPLICATE not in error.failure:
@@ -292,7 +196,7 @@ class Cancel(Call[bool]):
             max_connections=2,
             merge_keys=merge_keys,
             sharing_key=writer.sharing_key,
-            row=_row(table, group, column_for(table, "unique_key"), key),
+            row=_row(table, group, key),
         )
 
     async def _attempt(self, session: Session, schema: TableSchema[Column]) -> bool:

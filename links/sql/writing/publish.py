@@ -9,7 +9,6 @@ from contextlib import nullcontext
 from datetime import datetime
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
-from uuid import UUID
 
 from links.errors import PublishNotAccepted
 from links.sql.model.bad_rows import isolate
@@ -24,7 +23,6 @@ from links.sql.schemas.validate import times_hint
 from links.sql.tables.ids import new_id
 from links.sql.tables.table import Table
 from links.sql.tables.times import NOW
-from links.sql.writing.explicit_ids import ExplicitIds
 from links.sql.writing.inserter import (
     FromNow,
     Inserter,
@@ -60,11 +58,10 @@ Notifying: TypeAlias = Callable[
 
 
 class NewMessage(NamedTuple):
-    """A message to insert, with its due time and id if it has them."""
+    """A message to insert, with its due time if it has one."""
 
     message: OutgoingMessage
     when: When | None
-    id: Any = None
 
 
 class Insert(Operation):
@@ -104,7 +101,7 @@ class Insert(Operation):
         shapes: tuple[tuple[object, ...], ...] = ()
         kind = self._merges_as() if len(messages) == 1 and self.monitored else None
         if kind is not None:
-            message, when, _ = messages[0]
+            message, when = messages[0]
             omitted = (not message.headers, message.key is None, message.member_of is None)
             shapes = ((writer, kind, omitted, type(when), type(message.priority)),)
         self.lane = writer.lane(shapes, small=size + len(messages) * ROW_OVERHEAD < _SHARED_SIZE)
@@ -134,9 +131,7 @@ class Insert(Operation):
             try:
                 async with session.atomic() if schema.suppresses_writes else nullcontext():
                     some = [rows[index] for index in part]
-                    result = await writer.inserter.insert_rows(
-                        session, schema, some, once=None, returning=self._returning
-                    )
+                    result = await writer.inserter.insert_rows(session, schema, some, returning=self._returning)
                     if result.rowcount != len(some):
                         if not session.in_transaction:
                             # The trigger is newer than the cached schema, so the other rows have committed, and
@@ -194,7 +189,7 @@ class Insert(Operation):
         self.inserted = False
         if self._returning and row_id is None and not writer.inserter.reports_id(schema[self._returning]):
             raise unknown_id(self._table)
-        insert = partial(writer.inserter.insert_rows, session, schema, rows, once=None, returning=self._returning)
+        insert = partial(writer.inserter.insert_rows, session, schema, rows, returning=self._returning)
         # Whatever a trigger writes in place of the row must be rolled back.
         async with session.atomic() if schema.suppresses_writes else nullcontext():
             if self._notifying is None:
@@ -212,21 +207,17 @@ class Insert(Operation):
     async def _past_used_ids(
         self, write: Callable[..., Awaitable[None]], session: Session, schema: TableSchema[Column]
     ) -> None:
-        """Call `write`, and repeat it if the generated id was already used by a move, a replay or `publish_once`."""
+        """Call `write`, and repeat it if the generated id was already used by a move, a replay or a chosen id."""
         for _ in range(_ID_TRIES):
             try:
                 return await write(session, schema)
             except StatementFailed as error:
-                if Failure.DUPLICATE not in error.failure or session.in_transaction or not self._omits_ids:
+                if Failure.DUPLICATE not in error.failure or session.in_transaction or not self._writer.omits_ids:
                     raise
                 duplicate = error
             if not await self._writer.catalog.skip_used_ids(session, schema, self._table.id, duplicate):
                 raise duplicate
         return await write(session, schema)
-
-    @property
-    def _omits_ids(self) -> bool:
-        return self._writer.explicit_ids.also_generated and self._messages[0].id is None
 
     async def _insert_many(self, session: Session, schema: TableSchema[Column]) -> None:
         """Insert all the messages in one transaction.
@@ -240,9 +231,7 @@ class Insert(Operation):
             try:
                 async with session.atomic():
                     for rows in self._batches(schema, messages, singly, self._writer.inserter.max_bytes(session)):
-                        result = await self._writer.inserter.insert_rows(
-                            session, schema, rows, once=None, returning=None
-                        )
+                        result = await self._writer.inserter.insert_rows(session, schema, rows, returning=None)
                         if result.rowcount != len(rows):
                             raise insert_suppressed(schema.name)
                     self._current = range(0)  # an error at COMMIT has no single culprit
@@ -328,7 +317,8 @@ class TableWriter:
         self.inserter = inserter
         self.table = table
         self.cache = cached_schema(catalog, table, PublishNotAccepted)
-        self.explicit_ids = ExplicitIds(catalog, table)
+        self.omits_ids = table.id in table.generated
+        """Whether the table is known to get rows whose ids the database generates."""
         self._lane = Lane(table.name, max_connections=_INSERT_CONNECTIONS)
         self._checked: TableSchema[Column] | None = None
         self.unique_in: TableSchema[Column] | None = None
@@ -411,13 +401,10 @@ class TableWriter:
         for name in table.generated:
             row.pop(name, None)
 
-        if new.id is not None:
-            as_text = schema[table.id].textual and type(new.id) in (int, UUID)
-            row[table.id] = str(new.id) if as_text else new.id
-        elif table.id not in row and not schema.fills(table.id):
+        if table.id not in row and not schema.fills(table.id):
             row[table.id] = self._new_id(schema)
         elif table.id not in row:
-            self.explicit_ids.also_generated = True
+            self.omits_ids = True
 
         for name, value in row.items():
             if schema.typed and isinstance(value, bytes) and schema[name].textual:
@@ -452,7 +439,7 @@ class TableWriter:
             )
         if not schema[table.id].textual and schema[table.id].type != "uuid":
             raise PublishNotAccepted(
-                f"table {table.name!r}: column {table.id!r} (id) needs a value; use publish_once(id, …), or let the "
-                "database generate it and list it in generated=(…)"
+                f"table {table.name!r}: column {table.id!r} (id) needs a value; let the database generate it and list "
+                "it in generated=(…), or pass one with links.sql.insert(…, id=…)"
             )
         return new_id().hex

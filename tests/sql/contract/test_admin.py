@@ -18,7 +18,7 @@ from links.memory import MemoryBroker
 from links.sql import SqlBroker, Table
 from settlement import DeadLetter, Retry
 from tests.support.dead_letter_app import subscribe, table
-from tests.support.sql_databases import dialect_of, run_script, uncommitted, url_of
+from tests.support.sql_databases import dialect_of, insert_committed, run_script, uncommitted, url_of
 from tests.support.sql_variants import Backend, backends, cases, linked, receive
 from tests.support.waiting import PATIENCE, until
 
@@ -334,7 +334,7 @@ async def test_text_ids_are_read_in_the_order_of_their_due_times(variant, reques
     async with queue.broker.connect():
         for number in range(12):  # in threes that are due together
             due, name = start + timedelta(microseconds=number // 3), f"{9 - number // 3}{number % 3}"
-            await queue.broker.publisher(jobs.renamed("dead_jobs")).publish_once(name, b"%d" % number, due=due)
+            insert_committed(backend, jobs.renamed("dead_jobs"), b"%d" % number, id=name, due=due)
     letters = DeadLetters(subscribe(queue, "dead_jobs"))
     assert [int(each.body) for each in await letters.list()] == [*range(12)]
     assert (await letters.replay()).done == 12

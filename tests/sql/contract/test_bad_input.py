@@ -14,6 +14,7 @@ from links.errors import PublishNotAccepted
 from links.sql.model.timing import TIMING
 from settlement import Ack, Delivery, Outcome, OutgoingMessage, Policy, Retry, RetryAfter
 from tests.faults.schedule import sized
+from tests.support.sql_databases import insert_committed
 from tests.support.sql_links import broker_of
 from tests.support.sql_variants import BACKENDS, ON_MYSQL, ON_POSTGRES, Backend, serving, shorten_retry_delays
 from tests.support.waiting import PATIENCE, until
@@ -217,7 +218,7 @@ async def test_publishing_fails_while_the_table_is_missing(variant: str, request
         await publisher.publish_many([b"b", b"c"])
         await backend.alter("DROP TABLE jobs")
         await backend.alter("DROP TABLE dead")
-        for publish in (publisher.publish(b"d"), publisher.publish_many([b"e", b"f"]), publisher.publish_once(9, b"g")):
+        for publish in (publisher.publish(b"d"), publisher.publish_many([b"e", b"f"])):
             with pytest.raises(PublishNotAccepted, match="'jobs'"):
                 await publish
         backend.create()
@@ -323,7 +324,7 @@ async def test_generated_always_ids_work_for_publishing_retries_and_dead_letters
         publisher = broker_of(queue).publisher(backend.table())
         await publisher.publish(b"bad")
         await publisher.publish_many([b"slow", b"good"])
-        assert await publisher.publish_once(1000, b"own")
+        insert_committed(backend, backend.table(), b"own", id=1000)
         await until(lambda: ledger().acked == 3 and ledger().dead_lettered == 1)
     assert [(row["id"], row["payload"]) for row in backend.rows("dead")] == [(1, b"bad")]
     assert backend.rows() == []
@@ -360,7 +361,6 @@ async def test_a_delayed_publish_needs_a_retry_after_column(variant: str, reques
         for publish in (
             publisher.publish(b"a", due=due),
             publisher.publish(b"a", delay=1.0),
-            publisher.publish_once(1, b"a", due=due),
             publisher.publish_many([b"a", OutgoingMessage(b"b", deliver_after=1.0)]),
         ):
             with pytest.raises(PublishNotAccepted, match="a delay"):

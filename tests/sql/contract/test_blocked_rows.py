@@ -253,16 +253,12 @@ async def test_a_suppressed_publish_is_rejected_and_rolled_back(backend: Backend
     backend.create_trigger("BEFORE INSERT", f"INSERT INTO audit VALUES (1); {suppress}")  # noqa: S608 -- constants
     broker = backend.broker()
     async with broker.connect():
-        publisher, with_ids = broker.publisher(backend.table()), broker.publisher(backend.table(generated=[]))
+        publisher = broker.publisher(backend.table())
         with pytest.raises(PublishNotAccepted, match=r"no row was written.*a trigger suppressed the INSERT"):
             await publisher.publish(b"bad")
         with pytest.raises(PublishNotAccepted, match="message 2 of 2: table 'jobs': no row was written"):
             await publisher.publish_many([b"good", b"bad"])
-        assert await with_ids.publish_once(7, b"once")
-        with pytest.raises(PublishNotAccepted, match="no row was written"):
-            await with_ids.publish_once(8, b"bad")
         assert backend.rows("audit") == []
         await backend.drop_trigger()
-        assert not await with_ids.publish_once(7, b"again")
-        assert await with_ids.publish_once(8, b"bad")
-    assert backend.payloads() == [b"once", b"bad"]
+        await publisher.publish(b"bad")
+    assert backend.payloads() == [b"bad"]

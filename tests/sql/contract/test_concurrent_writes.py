@@ -1,7 +1,6 @@
 """Concurrent writes by id or unique key: each caller gets its own result, and they share statements where they can."""
 
 import random
-import uuid
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from importlib import import_module
@@ -12,7 +11,6 @@ import trio
 
 from links.errors import PublishNotAccepted
 from links.sql import Table, insert
-from links.sql.model.once import warn_once
 from settlement import OutgoingMessage
 from tests.support.own_tables import everywhere, on_servers
 from tests.support.sql_variants import backends, cases, linked, receive, record_calls
@@ -40,21 +38,20 @@ async def together(calls):
     return results
 
 
-def call_for(jobs, kind, key, number, body):
+def call_for(jobs, kind, key, body):
     now, message = datetime.now(UTC), OutgoingMessage(body)
     return {
         "unique": partial(jobs.publish_unique, key, body),
         "replace": partial(jobs.replace, key, body),
         "keep_due": partial(jobs.replace, key, body, keep_due=True, delay=60),
         "cancel": partial(jobs.cancel, key),
-        "once": partial(jobs.publish_once, -1 - number, body),
         "return_id": partial(jobs.publish, body, return_id=True),
         "ahead": partial(jobs.publish_ahead, key, message, now + timedelta(hours=1)),
         "late": partial(jobs.publish_ahead, key, message, now - timedelta(hours=1)),
     }[kind]
 
 
-KINDS = ["unique", "replace", "keep_due", "cancel", "once", "return_id", "ahead", "late"]
+KINDS = ["unique", "replace", "keep_due", "cancel", "return_id", "ahead", "late"]
 ON_MYSQL = [(f"{name} lease", kind) for name in ("mariadb", "mysql") for kind in ("unique", "ahead")]
 
 
@@ -82,7 +79,7 @@ async def test_concurrent_calls_have_the_results_that_they_would_have_alone(site
             for turn, steps in enumerate(rounds):
                 bad = {n for kind, n, is_bad in steps if is_bad and setup == "trigger" and kind != "cancel"}
                 bodies = {n: b"bad" if n in bad else b"%d %d" % (turn, n) for _, n, _ in steps}
-                calls = [call_for(jobs, kind, f"{'bad' if n in bad else 'k'}{n}", n, bodies[n]) for kind, n, _ in steps]
+                calls = [call_for(jobs, kind, f"{'bad' if n in bad else 'k'}{n}", bodies[n]) for kind, n, _ in steps]
                 if name == "work":
                     found = await together(calls)
                 else:
@@ -109,7 +106,7 @@ async def test_concurrent_calls_affect_only_their_own_group(site, kind):
     async with broker.connect():
         for group, key in expected:
             await jobs[group].publish_unique(key, b"old")
-        await together([call_for(jobs[group], kind, key, 0, b"new") for group, key in targets])
+        await together([call_for(jobs[group], kind, key, b"new") for group, key in targets])
     for target in targets:
         if kind == "cancel":
             expected.pop(target, None)
@@ -125,18 +122,18 @@ async def test_of_concurrent_calls_for_one_key_only_one_succeeds(site):
     jobs = broker.publisher(await site.create(WORK))
     async with broker.connect():
         await jobs.publish_unique("first", b"x")
-        for kind in ("unique", "cancel", "ahead", "once"):
-            results = await together([call_for(jobs, kind, f"k{n % 3}", n % 3, b"x") for n in range(12)])
+        for kind in ("unique", "cancel", "ahead"):
+            results = await together([call_for(jobs, kind, f"k{n % 3}", b"x") for n in range(12)])
             assert [sum(results[n::3]) for n in range(3)] == [1, 1, 1]
 
 
 @everywhere
-@pytest.mark.parametrize("method", ["publish_unique", "replace", "publish_once"])
+@pytest.mark.parametrize("method", ["publish_unique", "replace"])
 async def test_a_value_that_the_driver_refuses_fails_only_its_own_call(site, method):
     broker = site.broker()
     jobs = broker.publisher(await site.create(WORK))
     bad = "a\0b" if site.backend.postgres else "\ud800"
-    identities = [-n if method == "publish_once" else f"k{n}" for n in range(1, 13)]
+    identities = [f"k{n}" for n in range(1, 13)]
     calls = [partial(getattr(jobs, method), each, b"x", key="a" if n else bad) for n, each in enumerate(identities)]
     async with broker.connect():
         await jobs.publish_unique("first", b"x")
@@ -159,13 +156,13 @@ async def test_concurrent_calls_share_round_trips(site, monkeypatch, kind):
 
 
 @on_postgres
-@pytest.mark.parametrize("kind", ["unique", "replace", "once"])
+@pytest.mark.parametrize("kind", ["unique", "replace"])
 async def test_a_key_that_an_open_transaction_holds_delays_only_its_own_call(site, kind):
     broker, done = site.broker(), []
     jobs = broker.publisher(await site.create(WORK))
 
     async def call(number):
-        await call_for(jobs, kind, f"k{number}", number, b"x")()
+        await call_for(jobs, kind, f"k{number}", b"x")()
         done.append(number)
         if len(done) == 19:
             connection.rollback()
@@ -173,7 +170,7 @@ async def test_a_key_that_an_open_transaction_holds_delays_only_its_own_call(sit
     async with broker.connect():
         await jobs.publish_unique("first", b"x")
         with site.connection() as connection:
-            insert(connection, WORK, b"open", unique_key="k7", id=-8)
+            insert(connection, WORK, b"open", unique_key="k7")
             await together([partial(call, number) for number in range(20)])
     assert done[-1] == 7
     assert site.bodies() == [b"x"] * 21
@@ -193,19 +190,3 @@ async def test_many_calls_for_a_key_that_an_open_transaction_holds_delay_no_othe
                 assert await jobs.publish_unique(f"k{number}", b"other")
             assert len(nursery.child_tasks) == 6
     assert site.bodies().count(b"held") == 1
-
-
-@backends("sqlite lease", long=())
-@pytest.mark.parametrize(
-    ("ids", "warns"),
-    [([-1], True), ([str(uuid.uuid4())], True), (["evt-9", "evt-10"], True), (["evt-1", "evt-2", "evt-1"], False)],
-    ids=["negative", "random", "decreasing", "repeated"],
-)
-async def test_an_id_that_does_not_increase_is_reported_in_an_ordered_table(site, caplog, ids, warns):
-    warn_once.cache_clear()
-    broker, options = site.broker(), {} if type(ids[0]) is int else {"id_type": "text"}
-    jobs = broker.publisher(await site.create(Table.standard("work", ordered=True, **options)))
-    async with broker.connect():
-        for each in ids:
-            await jobs.publish_once(each, b"x", key="a")
-    assert ("can overtake earlier messages of its key" in caplog.text) == warns

@@ -8,8 +8,7 @@ import pytest
 
 from actors import Subscription, connected, open_runtime
 from actors.admin import DeadLetters, check
-from links.errors import PublishNotAccepted
-from links.sql import AdvisoryLock, Table, insert, insert_statement
+from links.sql import AdvisoryLock, Table, insert
 from settlement import Ack, Backoff, DeadLetter, OutgoingMessage, Policy
 from tests.support.sql_databases import application_connection, dialect_of, run_script
 from tests.support.sql_variants import Backend, backends, cases, linked, receive, settle
@@ -47,38 +46,6 @@ async def drain(queue, count):
 
 
 @backends("lease")
-@pytest.mark.parametrize("start", [0, 10**9, -100])
-async def test_publish_once_never_takes_a_new_message_for_a_duplicate(backend, start, caplog):
-    broker, refused = backend.broker(), 0
-    await broker.create(JOBS)
-    async with connected(broker):
-        publisher = broker.publisher(JOBS)
-        for number in range(1, 6):
-            try:
-                assert await publisher.publish_once(start + number, b"order")
-            except PublishNotAccepted:
-                refused += 1
-            else:
-                assert not await publisher.publish_once(start + number, b"the order again")
-            await publisher.publish(b"news")
-    safe = start < 0 or (backend.postgres and start > 0)
-    assert (refused == 0, "use negative ids" not in caplog.text) == (safe, safe)
-    assert sorted(backend.run("SELECT body FROM jobs")) == [(b"news",)] * 5 + [(b"order",)] * (5 - refused)
-
-
-@backends("lease")
-async def test_another_process_is_warned_if_its_duplicate_is_a_different_message(backend, caplog):
-    broker = backend.broker()
-    await broker.create(JOBS)
-    backend.run("INSERT INTO jobs (body) VALUES (?)", b"a")
-    async with connected(broker):
-        assert not await broker.publisher(JOBS).publish_once(1, b"a")
-        assert "different message" not in caplog.text
-        assert not await broker.publisher(JOBS).publish_once(1, b"b")
-        assert "the id 1 belongs to a different message" in caplog.text
-
-
-@backends("lease")
 async def test_generated_ids_pass_explicit_ones(backend):
     broker = backend.broker()
     await broker.create(JOBS)
@@ -88,13 +55,6 @@ async def test_generated_ids_pass_explicit_ones(backend):
     async with connected(broker):
         await broker.publisher(JOBS).publish_many([b"a", b"b"])
     assert backend.run("SELECT count(*) FROM jobs") == [(42,)]
-
-
-def test_insert_warns_once_of_an_id_that_a_standard_table_can_generate(caplog):
-    name = f"jobs_{uuid.uuid4().hex}"
-    for row_id, id_type, warnings in ((-1, "integer", 0), (1, "text", 0), (1, "integer", 1), (2, "integer", 1)):
-        insert_statement("sqlite", Table.standard(name, id_type=id_type), b"a", id=row_id, once=True)
-        assert len(caplog.messages) == warnings
 
 
 def test_an_unknown_id_type_is_refused():

@@ -78,7 +78,6 @@ ROWS: Table[dict[str, Any]] = Table("orders", id="id", retry_after="due", genera
         (ORDERS, b"", {"delay": -1}, "delay must be a finite number of seconds, 0 or more"),
         (ORDERS, b"", {"group": "g"}, "has no group column"),
         (Table("t", id="id", payload="p", group="g"), b"", {}, "'t' has a group column"),
-        (ORDERS, b"", {"once": True}, "once=True needs an id"),
         (ORDERS, {}, {}, "body must be bytes or str, not dict"),
         (ROWS, b"{}", {}, "body must be a mapping of columns, not bytes"),
         (ROWS, {"id": 1}, {}, "column 'id' of 'orders' is listed in generated"),
@@ -121,8 +120,8 @@ def test_only_columns_with_a_given_value_are_written() -> None:
         f'{guard}INSERT INTO "orders" ("body") OVERRIDING SYSTEM VALUE VALUES (:v0)',
         {"v0": "x"},
     )
-    assert insert_statement("sqlite", ORDERS, b"x", id=7, once=True, style="named") == (
-        "INSERT OR ABORT INTO `orders` (`body`, `id`) VALUES (:v0, :v1) ON CONFLICT (`id`) DO NOTHING",
+    assert insert_statement("sqlite", ORDERS, b"x", id=7, style="named") == (
+        "INSERT OR ABORT INTO `orders` (`body`, `id`) VALUES (:v0, :v1)",
         {"v0": b"x", "v1": 7},
     )
     assert insert_statement("postgresql", ROWS, {}) == ('INSERT INTO "orders" DEFAULT VALUES', {})
@@ -188,19 +187,6 @@ def test_an_insert_quotes_names_and_ends_with_the_callers_transaction(backend: B
     assert delayed == (ANY, b"x%s", ANY, "g%s:v0", '{"a:b": "%s :x"}')
     assert delayed[2] not in (None, stored_instant)
     assert dated == (70, b"x%s", stored_instant, "g%s:v0", None)
-
-
-@backends("lease", long=())
-def test_once_deduplicates_by_id_only(backend: Backend) -> None:
-    backend.run("CREATE UNIQUE INDEX one ON jobs (lane)")
-    table = backend.table(generated=[])
-    with application_connection(backend) as connection:
-        assert [insert(connection, table, body, key="k", id=1, once=True) for body in (b"a", b"b")] == [True, False]
-        connection.commit()
-        with pytest.raises(connection.IntegrityError, match=r"one|lane"):
-            insert(connection, table, b"c", key="k", id=2, once=True)
-        connection.commit()
-    assert backend.payloads() == [b"a"]
 
 
 @backends("lease", long=())
@@ -272,9 +258,8 @@ async def test_a_message_commits_with_the_users_rows_on_sqlite(
 @pytest.mark.sqlite
 def test_special_characters_and_reserved_words_in_names_on_sqlite(lite: sqlite3.Connection) -> None:
     lite.execute(create_odd(key="integer PRIMARY KEY", body="blob", time="real", headers="text"))
-    arguments: dict[str, Any] = {"group": "g%s:v0", "delay": 0.0, "id": 7, "once": True}
+    arguments: dict[str, Any] = {"group": "g%s:v0", "delay": 0.0, "id": 7}
     assert insert(lite, odd_table(), b"x", {"a:b": b"%s"}, **arguments) is True
-    assert insert(lite, odd_table(), b"y", {"a:b": b"%s"}, **arguments) is False
     statement, values = insert_statement("sqlite", odd_table(), b"z", group="g", style="named")
     assert lite.execute(statement, values).rowcount == 1
     lite.row_factory, lite.text_factory = None, str
@@ -302,9 +287,8 @@ def test_sqlite_insert_failures_are_raised(lite: sqlite3.Connection) -> None:
     with pytest.raises(sqlite3.IntegrityError, match="UNIQUE"):
         insert(lite, ORDERS, "y", id=1)
     lite.execute("CREATE TRIGGER deaf BEFORE INSERT ON orders BEGIN SELECT RAISE(IGNORE); END")
-    for once in (False, True):
-        with pytest.raises(PublishNotAccepted, match="a trigger suppressed the INSERT"):
-            insert(lite, ORDERS, "y", id=2, once=once)
+    with pytest.raises(PublishNotAccepted, match="a trigger suppressed the INSERT"):
+        insert(lite, ORDERS, "y", id=2)
     assert lite.execute("SELECT 1 FROM orders").fetchall() != []
 
 
@@ -356,8 +340,7 @@ class TestPostgres:
                 connection.rollback()
                 connection.execute(f"TRUNCATE {in_double_quotes(ODD)} RESTART IDENTITY".encode())
                 assert insert(connection, odd_table(), body, {"a:b": b"%s"}, group="g", delay=90) is True
-                assert insert(connection, odd_table(), body, group="g", due=INSTANT, id=70, once=True) is True
-                assert insert(connection, odd_table(), body, group="g", due=INSTANT, id=70, once=True) is False
+                assert insert(connection, odd_table(), body, group="g", due=INSTANT, id=70) is True
                 assert insert(connection, odd_table(), body, group="g") is True
         self.check(tables, kind)
 
@@ -367,8 +350,7 @@ class TestPostgres:
         async def write() -> None:
             async with await psycopg.AsyncConnection.connect(tables.url) as connection:
                 assert await insert(connection, odd_table(), body, {"a:b": b"%s"}, group="g", delay=90) is True
-                assert await insert(connection, odd_table(), body, group="g", due=INSTANT, id=70, once=True) is True
-                assert await insert(connection, odd_table(), body, group="g", due=INSTANT, id=70, once=True) is False
+                assert await insert(connection, odd_table(), body, group="g", due=INSTANT, id=70) is True
                 assert await insert(connection, odd_table(), body, group="g") is True
 
         await trio.to_thread.run_sync(asyncio.run, write())
@@ -379,8 +361,7 @@ class TestPostgres:
         body = BODIES[kind]
         calls: list[tuple[dict[str, Any], int]] = [
             ({"headers": {"a:b": b"%s"}, "delay": 90}, 1),
-            ({"due": INSTANT, "id": 70, "once": True}, 1),
-            ({"due": INSTANT, "id": 70, "once": True}, 0),
+            ({"due": INSTANT, "id": 70}, 1),
             ({}, 1),
         ]
         engine = sqlalchemy.create_engine(tables.url.replace("postgresql://", "postgresql+psycopg://"))
@@ -423,12 +404,8 @@ class TestApplicationTransactions:
                 insert(connection, tables.table(), b"x")
             with pytest.raises(psycopg.errors.UndefinedTable), connection.transaction():
                 insert(connection, tables.table("nowhere"), b"x")
-            for once in (True, False):
-                with (
-                    pytest.raises(PublishNotAccepted, match="a trigger suppressed the INSERT"),
-                    connection.transaction(),
-                ):
-                    insert(connection, tables.table(), b"deaf", id=5, once=once)
+            with pytest.raises(PublishNotAccepted, match="a trigger suppressed the INSERT"), connection.transaction():
+                insert(connection, tables.table(), b"deaf", id=5)
             tables.run("ALTER TABLE jobs ALTER shop SET DEFAULT 's'")
             assert insert(connection, tables.table(), b"x")
             with connection.pipeline(), pytest.raises(ValueError, match="pipeline"):

@@ -47,8 +47,7 @@ outbox = Outbox(OutboxTable("outbox", **{RECORDS.roles}), SqlBroker(sys.argv[1])
 outbox.register("orders", MemoryBroker().publisher("orders"))
 for body in (b"undone", b"\\xff"):
     with transaction.atomic():
-        for expected in (True, False):
-            assert insert(connection, mails, body, dict(x=b"1"), delay=5, id=7, once=True) is expected
+        assert insert(connection, mails, body, dict(x=b"1"), delay=5, id=7)
         key = outbox.record(connection, "orders", body)
         insert_many(connection, mails.renamed("dead_mails"), [body] * 2, dict(x=b"1"), delay=5)
         transaction.set_rollback(body == b"undone")
@@ -85,7 +84,7 @@ def engine_for(tables):
 
 
 def insert_mail(connection, body):
-    return insert(connection, MAILS, body, {"x": b"1"}, delay=5, id=7, once=True)
+    return insert(connection, MAILS, body, {"x": b"1"}, delay=5, id=7)
 
 
 def insert_two(connection, body):
@@ -106,7 +105,7 @@ def scoped_session(engine):
 def test_sqlalchemy(tables, outbox, connect):
     with closing(connect(engine_for(tables))) as connection:
         for body, end in ((b"undone", connection.rollback), (b"\xff", connection.commit)):
-            assert [insert_mail(connection, body) for _ in range(2)] == [True, False]
+            assert insert_mail(connection, body) is True
             insert_two(connection, body)
             key = outbox.record(connection, "orders", body)
             end()
@@ -120,7 +119,7 @@ def test_an_async_sqlalchemy_session(tables, outbox):
     async def write():
         engine = create_async_engine(engine_url(tables), poolclass=sqlalchemy.NullPool)
         async with AsyncSession(engine) as session, session.begin():
-            assert [await insert_mail(session, b"\xff") for _ in range(2)] == [True, False]
+            assert await insert_mail(session, b"\xff") is True
             await insert_two(session, b"\xff")
             await insert_many(session, MAILS, [])
             with pytest.warns(RuntimeWarning, match="'links.sql.insert' was never awaited"):
@@ -245,8 +244,7 @@ def test_the_schema_is_translated(tables, connect, schema):
     outbox = Outbox(attrs.evolve(RECORDS, table=f"{prefix}outbox"), SqlBroker(tables.url))
     outbox.register("orders", FakePublisher())
     with connect(engine.execution_options(schema_translate_map={schema: actual})) as connection:
-        for expected in (True, False):
-            assert insert(connection, MAILS.renamed(f"{prefix}mails"), b"\xff", delay=5, id=7, once=True) is expected
+        assert insert(connection, MAILS.renamed(f"{prefix}mails"), b"\xff", delay=5, id=7)
         key = outbox.record(connection, "orders", b"\xff")
         connection.commit()
     assert_committed(tables, key)

@@ -133,9 +133,10 @@ async def test_resuming_on_a_locked_table_is_degraded(backend: Backend, monkeypa
 @each_server
 async def test_a_waiting_publish_delays_no_other_to_its_table(backend: Backend) -> None:
     async with proxied(backend) as (broker, _), trio.open_nursery() as nursery:
+        backend.run("CREATE UNIQUE INDEX one ON jobs (lane)")
         publisher = broker.publisher(backend.table())
-        with uncommitted(backend, "INSERT INTO jobs (id, payload) VALUES (500, 'uncommitted')"):
-            nursery.start_soon(publisher.publish_once, 500, b"waiting")
+        with uncommitted(backend, "INSERT INTO jobs (lane, payload) VALUES ('k', 'uncommitted')"):
+            nursery.start_soon(lambda: publisher.publish(b"waiting", key="k"))
             await until(lambda: blocked(backend), within=30)
             await publisher.publish(b"a")
             assert backend.payloads() == [b"a"]
@@ -170,7 +171,9 @@ async def test_any_number_of_locked_tables_delays_no_other(backend: Backend, mon
                     with await trio.to_thread.run_sync(holding, backend, last):
                         for name in tables:
                             for number in range(3):
-                                nursery.start_soon(broker.publisher(backend.table(name)).publish_once, number + 1, b"a")
+                                nursery.start_soon(
+                                    broker.publisher(backend.table(name)).publish_many, [b"%d" % number] * 2
+                                )
                         await until(lambda: all(runtime.statistics()[name].degraded for name in tables), within=30)
                         await until(lambda: len(blocked(backend)) <= 2, within=30)
                         await broker.publisher(backend.table()).publish(b"free")
@@ -178,9 +181,9 @@ async def test_any_number_of_locked_tables_delays_no_other(backend: Backend, mon
                         assert not await link.extend(received)
                         assert await settle(link, received) == [None]
                         await until(lambda: len(network.open) <= 12, within=30)  # a new one may have turned out spare
-                    await runtime.wait_for(last, acked=3)
+                    await runtime.wait_for(last, acked=6)
             for name in names:
-                await runtime.wait_for(name, acked=3)
+                await runtime.wait_for(name, acked=6)
         await until(lambda: len(network.open) == 1, within=30)
 
 

@@ -20,6 +20,7 @@ from links.sql.postgres.session import PostgresSession
 from settlement import Ack, Backoff, DeadLetter, Policy
 from settlement.failures import FailureRecord
 from settlement.sql import MoveToTable, RecordFailure
+from tests.support.sql_databases import insert_committed
 from tests.support.sql_links import settlement_for
 from tests.support.sql_variants import (
     Backend,
@@ -59,7 +60,7 @@ async def test_an_id_can_die_repeatedly_and_is_restored_by_a_replay(variant, id_
     assert await check(subscription) == []
     async with open_runtime(subscription) as runtime:
         for number in range(1, 4):
-            assert await queue.broker.publisher(jobs).publish_once(row_id, b"bad %d" % number, {"n": b"\0"}, key="k")
+            insert_committed(backend, jobs, b"bad %d" % number, {"n": b"\0"}, key="k", id=row_id)
             await runtime.wait_for("jobs", dead_lettered=number, within=PATIENCE)
     letters = DeadLetters(subscription)
     assert [each.body for each in await letters.list()] == [b"bad 1", b"bad 2", b"bad 3"]

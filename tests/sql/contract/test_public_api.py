@@ -72,7 +72,6 @@ def test_every_call_that_needs_trio_names_a_remedy_outside_it(sqlite: Backend) -
         ("portal", broker.run),
         ("portal", partial(publisher.publish, b"")),
         ("portal", partial(publisher.publish_many, [b""])),
-        ("portal", partial(publisher.publish_once, 1, b"")),
         ("portal", partial(publisher.publish_unique, "a", b"")),
         ("portal", partial(publisher.replace, "a", b"")),
         ("portal", partial(publisher.cancel, "a")),

@@ -124,14 +124,11 @@ async def test_delay_and_due_set_the_due_time(column: str, request: pytest.Fixtu
             await publisher.publish(b"past", due=datetime.min.replace(tzinfo=zone))
         if not backend.mysql:  # which rejects a time beyond the column's range
             await publisher.publish(b"far", due=datetime.max.replace(tzinfo=timezone(timedelta(hours=-14))))
-        assert await publisher.publish_once(77, b"3000", delay=3000.0)
-        assert await publisher.publish_once(78, b"once", due=INSTANT)
-        assert not await publisher.publish_once(78, b"again", delay=0.0)
     payloads = [payload for (payload,) in backend.run("SELECT payload FROM jobs ORDER BY id")]
     due = dict(zip(payloads, due_times(backend), strict=True))
-    for delay in (1000, 2000, 3000, 3600):
+    for delay in (1000, 2000, 3600):
         assert since(before, due[b"%d" % delay] - delay)
-    assert due[b"due"] == due[b"once"] == INSTANT.timestamp()
+    assert due[b"due"] == INSTANT.timestamp()
     assert backend.mysql or due[b"far"] > due[b"due"]
     async with open_link(backend.queue()) as link:
         assert bodies(await link.receive(9)) == [b"past", b"past"]
@@ -148,8 +145,6 @@ async def test_an_invalid_delay_or_due_time_raises_value_error(backend: Backend)
         for arguments in invalid:
             with pytest.raises(ValueError, match=r"delay|due"):
                 await publisher.publish(b"x", **arguments)
-            with pytest.raises(ValueError, match=r"delay|due"):
-                await publisher.publish_once(1, b"x", **arguments)
     assert backend.rows() == []
 
 
@@ -172,43 +167,6 @@ async def test_a_delay_needs_a_writable_column(backend: Backend, roles: dict[str
         with pytest.raises(PublishNotAccepted, match=f"message 2 of 2: .*{reason}"):
             await publisher.publish_many([b"x", delayed])
     assert backend.rows() == []
-
-
-# --- publish_once
-
-
-@each_database
-async def test_publish_once_deduplicates_by_id_only(backend: Backend) -> None:
-    """Zero is a valid id. A duplicate in another unique column is an error."""
-    backend.run("CREATE UNIQUE INDEX one ON jobs (lane)")
-    async with publishing(backend) as publisher:
-        assert await publisher.publish_once(0, b"a", key="k") is True
-        assert await publisher.publish_once(0, b"b", key="k") is False
-        with pytest.raises(PublishNotAccepted, match=DUPLICATE):
-            await publisher.publish_once(2, b"c", key="k")
-    assert [(row["id"], row["payload"]) for row in backend.rows()] == [(0, b"a")]
-
-
-@each_dialect
-async def test_publish_once_accepts_a_text_id(backend: Backend) -> None:
-    backend.run("CREATE TABLE named (id VARCHAR(20) PRIMARY KEY, payload TEXT)")
-    async with publishing(backend, Table("named", id="id", payload="payload")) as publisher:
-        assert [await publisher.publish_once("order-1", body) for body in (b"first", b"second")] == [True, False]
-    assert backend.rows("named") == [{"id": "order-1", "payload": "first"}]
-
-
-@each_database
-async def test_concurrent_publish_once_succeeds_once_per_id(backend: Backend) -> None:
-    inserted: list[int] = []
-
-    async def publish(number: int) -> None:
-        if await publisher.publish_once(number, b"x"):
-            inserted.append(number)
-
-    async with publishing(backend) as publisher, trio.open_nursery() as nursery:
-        for number in [1, 2, 3, 4, 5] * 4:
-            nursery.start_soon(publish, number)
-    assert sorted(inserted) == [row["id"] for row in backend.rows()] == [1, 2, 3, 4, 5]
 
 
 # --- rejected messages

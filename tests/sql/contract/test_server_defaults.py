@@ -138,7 +138,7 @@ async def check_the_life_of_messages(database: Database, claim: Any, in_handler:
         await publisher.publish_many(BODIES[:2])
         for body in BODIES[2:4]:
             await publisher.publish(body, HEADERS, key=TEXT)
-        assert [await publisher.publish_once(-1, b"once") for _ in range(2)] == [True, False]
+        await publisher.publish(b"once")
         await publisher.publish(b"later", delay=7200)
         assert sorted(database.run("SELECT body FROM jöbs")) == sorted((body,) for body in (*BODIES, b"later"))
 

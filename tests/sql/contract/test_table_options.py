@@ -294,8 +294,6 @@ async def test_a_table_partitioned_by_time(backend):
     table = attrs.evolve(JOBS, times="seconds", generated=["id"])
     async with linked(queue := backend.queue(table)) as link:
         await queue.broker.publisher(table).publish(b"new")
-        with pytest.raises(PublishNotAccepted, match="no unique"):
-            await queue.broker.publisher(table).publish_once(1, b"twin")
         assert await settle(link, await receive(link, 2), Delay(0, count=False)) == [None, None]
         assert await settle(link, await receive(link, 2)) == [None, None]
     assert backend.run("SELECT id FROM jobs") == []

@@ -102,8 +102,7 @@ def test_insert_joins_the_callers_transaction_with_any_cursor_class_and_strict_m
     table = tables.table(generated=[])
     with connect(mysql_database, cursorclass=kind, sql_mode=mode, autocommit=False) as connection:
         body = b'it\'s \\ "quoted" \x00\xff'
-        assert insert(connection, table, body, {"k": b"\xff"}, key="l'ane\\", id=7, once=True)
-        assert not insert(connection, table, b"other", id=7, once=True)
+        assert insert(connection, table, body, {"k": b"\xff"}, key="l'ane\\", id=7)
         with pytest.raises(pymysql.IntegrityError):
             insert(connection, table, b"other", id=7)
         assert tables.rows() == []

@@ -132,39 +132,20 @@ def test_insert_fails_if_the_due_column_has_the_wrong_type(kind: str, mysql_data
 # --- once
 
 
-@pytest.mark.parametrize("level", ["REPEATABLE READ", "READ COMMITTED"])
-def test_once_detects_a_duplicate_newer_than_the_snapshot(level: str, mysql_database: str) -> None:
-    """The rest of the caller's transaction still commits."""
-    tables = MysqlTables(mysql_database).create()
-    tables.run("CREATE TABLE orders (n INT)")
-    table = tables.table(generated=[])
-    with connect(mysql_database, autocommit=False) as connection, connection.cursor() as cursor:
-        cursor.execute(f"SET SESSION TRANSACTION ISOLATION LEVEL {level}")
-        cursor.execute("INSERT INTO orders VALUES (1)")
-        cursor.execute("SELECT COUNT(*) FROM orders")
-        with connect(mysql_database) as other:
-            assert insert(other, table, b"theirs", id=7, once=True)
-        assert insert(connection, table, b"ours", id=7, once=True) is False
-        connection.commit()
-    assert tables.run("SELECT n FROM orders") == [(1,)]
-    assert [row["payload"] for row in tables.rows()] == [b"theirs"]
-
-
 @pytest.mark.parametrize("zero", [0, Decimal(0)], ids=repr)
 def test_id_zero_requires_no_auto_value_on_zero(zero: Any, mysql_database: str) -> None:
-    """Without that SQL mode the server generates a new id each time, which defeats deduplication."""
+    """Without that SQL mode the server generates a new id instead."""
     tables = MysqlTables(mysql_database).create()
     table = tables.table(generated=[])
     raises = pytest.raises(
         PublishNotAccepted, match="id 0 with the next AUTO_INCREMENT value; add NO_AUTO_VALUE_ON_ZERO"
     )
     with connect(mysql_database) as connection, raises:
-        insert(connection, table, b"a", id=zero, once=True)
+        insert(connection, table, b"a", id=zero)
     assert tables.rows() == []
     mode = "STRICT_TRANS_TABLES,NO_AUTO_VALUE_ON_ZERO"
     with connect(mysql_database, sql_mode=mode) as connection:
-        assert insert(connection, table, b"a", id=zero, once=True)
-        assert not insert(connection, table, b"b", id=zero, once=True)
+        assert insert(connection, table, b"a", id=zero)
     assert [row["id"] for row in tables.rows()] == [0]
 
 
@@ -193,7 +174,6 @@ def test_insert_is_independent_of_the_connections_result_conversion(kind: str, m
 
 
 def test_insert_needs_only_the_insert_privilege(mysql_database: str) -> None:
-    """With `once`, confirming a duplicate also needs SELECT."""
     tables = MysqlTables(mysql_database).create()
     parts = urlsplit(mysql_database)
     user, name = f"producer_{parts.path[-8:]}", parts.path.lstrip("/")
@@ -203,10 +183,7 @@ def test_insert_needs_only_the_insert_privilege(mysql_database: str) -> None:
     try:
         run(mysql_database, f"GRANT INSERT ON {name}.jobs TO {user}@'%'")
         with connect(url) as connection:
-            assert insert(connection, table, b"x", {"a": b"b"}, key="k", delay=1.0, id=5, once=True)
-        run(mysql_database, f"GRANT SELECT ON {name}.jobs TO {user}@'%'")
-        with connect(url) as connection:
-            assert insert(connection, table, b"x", id=5, once=True) is False
+            assert insert(connection, table, b"x", {"a": b"b"}, key="k", delay=1.0, id=5)
     finally:
         run(mysql_database, f"DROP USER {user}@'%'")
     assert len(tables.rows()) == 1

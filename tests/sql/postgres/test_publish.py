@@ -142,13 +142,12 @@ async def test_a_required_column_without_a_default_fails_the_publish(database: s
             await publisher.publish_many([b"x", b"y"])
         tables.run("ALTER TABLE jobs ALTER COLUMN shop SET DEFAULT 's'")
         await publisher.publish_many([b"x", b"y"])
-        assert await publisher.publish_once(99, b"z")
         row_table = Table("jobs", id="id", locked_until="locked_until", partition_key='%s "x" :y')
         await broker.publisher(row_table).publish_many(
             [b'{"id": 50, "%s \\"x\\" :y": 5}', b'{"id": 51, "%s \\"x\\" :y": 6}']
         )
     last = [row[:1] + row[-1:] for row in tables.run("SELECT * FROM jobs WHERE id >= 50 ORDER BY id")]
-    assert last == [(50, 5), (51, 6), (99, 7)]
+    assert last == [(50, 5), (51, 6)]
     assert tables.run("SELECT payload, shop, twice FROM jobs WHERE id < 50") == [(b"x", "s", "ss"), (b"y", "s", "ss")]
 
 

@@ -13,7 +13,7 @@ import trio
 
 from links.abc import Received
 from links.errors import LinkBroken, LinkRefused, PublishNotAccepted
-from links.sql import Table
+from links.sql import Table, insert
 from settlement import Drop, Policy, Retry
 from settlement.sql import Finish, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables
@@ -141,9 +141,7 @@ async def test_case_insensitive_id_works(database: str) -> None:
     tables.run("CREATE TABLE jobs (id extensions.citext PRIMARY KEY, body extensions.citext, lock timestamptz)")
     queue = tables.broker().queue(PLAIN)
     async with open_link(queue) as link:
-        publisher = broker_of(queue).publisher(PLAIN)
-        assert await publisher.publish_once("Abc", b"x")
-        assert not await publisher.publish_once("aBC", b"y")
+        tables.run("INSERT INTO jobs (id, body) VALUES ('Abc', 'x')")
         (received,) = await link.receive(2)
         assert (received.delivery.id, received.delivery.body) == ("Abc", b"x")
         assert await link.settle(finish([received])) == [None]
@@ -646,11 +644,9 @@ async def test_behaviour_is_independent_of_session_defaults(setting: str, databa
     queue = tables.broker().queue(table)
     async with queue.broker.connect(), attached(queue, policy=policy) as link:
         for number in range(8):  # so that the statements are prepared
-            assert (
-                await broker_of(queue)
-                .publisher(table)
-                .publish_once(number + 0.1234567890123456, b"\\\x00\xff'" + str(number).encode(), {"a": b"\\'\xff"})
-            )
+            with psycopg.connect(database) as connection:
+                body = b"\\\x00\xff'" + str(number).encode()
+                insert(connection, table, body, {"a": b"\\'\xff"}, id=number + 0.1234567890123456)
         for attempt in (1, 2):
             for number in range(8):
                 (received,) = await link.receive(1)
@@ -704,7 +700,8 @@ async def test_latin_1_database_delivers_utf_8_and_rejects_unencodable_text(enco
     queue = tables.broker().queue(table)
     async with open_link(queue) as link:
         publisher = broker_of(queue).publisher(table)
-        assert await publisher.publish_once("ä", "ö".encode(), {"ü": "€".encode()})
+        await publisher.publish("ö".encode(), {"ü": "€".encode()})
+        tables.run("UPDATE jobs SET id = 'ä'")
         with pytest.raises(PublishNotAccepted, match="LATIN1"):
             await publisher.publish("€".encode())
         (received,) = await link.receive(2)

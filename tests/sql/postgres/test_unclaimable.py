@@ -231,9 +231,6 @@ async def test_binary_value_is_rejected_for_a_text_column(database: str) -> None
             match="column 'body' is text, but the value is not valid UTF-8",
         ):
             await row_mode.publish(b'{"id": "1", "body": {"base64": "/w=="}}')
-        plain = broker.publisher(Table("jobs", id="id", payload="body", locked_until="lock"))
-        with pytest.raises(PublishNotAccepted, match="column 'id' is text"):
-            await plain.publish_once(b"1", b"x")
     assert tables.rows() == []
 
 

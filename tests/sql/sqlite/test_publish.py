@@ -97,7 +97,7 @@ async def test_a_bug_in_a_job_is_rolled_back_and_raised_by_the_broker(tmp_path: 
 async def test_publish_fails_if_no_id_is_given_or_generated(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db")
     database.run("CREATE TABLE jobs (id INT PRIMARY KEY, payload BLOB, locked_until REAL)")
-    with pytest.raises(PublishNotAccepted, match="needs a value; use publish_once"):
+    with pytest.raises(PublishNotAccepted, match=r"'id' .id. needs a value"):
         await publish(database, minimal_table(), b"x")
     with pytest.raises(
         PublishNotAccepted, match=r"'id' .id. is listed in generated=.*but the database does not generate it"

@@ -249,8 +249,7 @@ async def test_table_conflict_clauses_are_overridden(answer: str, tmp_path: Path
     queue = database.broker().queue(table)
     async with open_link(queue) as link:
         publisher = broker_of(queue).publisher(table)
-        assert await publisher.publish_once("1", b"second")
-        assert not await publisher.publish_once("1", b"third")
+        database.run("INSERT INTO jobs (id, body) VALUES ('1', 'second')")
         with pytest.raises(PublishNotAccepted, match=r"UNIQUE constraint failed: jobs\.body"):
             await publisher.publish(b"second")
         (received,) = await link.receive(2)
