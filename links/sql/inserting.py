@@ -17,7 +17,14 @@ from links.errors import TransactionUsageError
 from links.job import Job
 from links.sql.job_or_table import table_and_group
 from links.sql.model.codec import dump_headers, load_row, name_of
-from links.sql.tables.table import InboxColumns, Table, inserting_module, only_payloads_differ, roles_in_sets
+from links.sql.tables.table import (
+    InboxColumns,
+    Table,
+    generates_ids,
+    inserting_module,
+    only_payloads_differ,
+    roles_in_sets,
+)
 from links.sql.transaction import SqlConnection
 from links.sql.writing.connection_types import Awaited, Blocking
 from links.sql.writing.frameworks import ApplicationCall, Target, commits_at_once
@@ -86,7 +93,9 @@ def application_row(
         if role != "retry_after":  # The due time goes into `ApplicationRow.due`, for the dialect to convert.
             columns[column] = value
 
-    row = ApplicationRow(table, columns, when, keyed=action, closes=after)
+    row = ApplicationRow(
+        table, columns, when, keyed=action, closes=after, has_chosen_id=columns.get(table.id) is not None
+    )
     return row if action is KeyAction.CANCEL else row.completed()
 
 
@@ -393,7 +402,7 @@ def insert(
         group: The group to publish to. Required if the table has a group column, and not allowed otherwise.
         delay: How long to postpone delivery by the database's clock, as non-negative seconds or a `timedelta`.
         due: The earliest delivery time, as a timezone-aware `datetime`. Cannot be combined with `delay`.
-        id: The row's id. By default the database generates it.
+        id: The row's id. By default the database generates it. Needs a unique index on the id column alone.
         priority: Lower values are claimed first. Needs a `priority` column.
         unique_key: Skip the insert if a row has this key. See `SqlPublisher.publish_unique`.
         member_of: The name of the job set that the message joins. Needs `Job(…, member=True)`.
@@ -416,8 +425,9 @@ def insert(
             connection belongs to an unsupported driver. Nothing was written.
         ValueError: The arguments are invalid or conflict, the job lacks an option that they need, or a session has
             several databases and binds the table to none. Nothing was written.
-        PublishNotAccepted: The table has no column for a given value, the message is too large for the database, a
-            trigger suppressed the insert, `sql_mode` is unsuitable, or the set has a closing job. Nothing was written.
+        PublishNotAccepted: The table is missing, has no column for a given value or no unique index for a chosen id,
+            the message is too large for the database, a trigger suppressed the insert, `sql_mode` is unsuitable, or the
+            set has a closing job. Nothing was written.
         Exception: The driver's or framework's error, if the statement fails. The transaction is left as it is.
 
     Cancellation:
@@ -754,7 +764,8 @@ def insert_statement(
         group: The group to publish to. Required if the table has a group column, and not allowed otherwise.
         delay: How long to postpone delivery by the database's clock, as non-negative seconds or a `timedelta`.
         due: The earliest delivery time, as a timezone-aware `datetime`. Cannot be combined with `delay`.
-        id: The row's id. By default the database generates it.
+        id: The row's id. Not allowed if the definition lists the id in `generated` or has a function for it in
+            `defaults`. Such a table may be partitioned, so that nothing would refuse a repeated id.
         style: The placeholder style: `"text"` for `sqlalchemy.text`, or DB-API's `"named"` (`:name`) or `"pyformat"`
             (`%(name)s`).
         priority: Lower values are claimed first. Needs a `priority` column.
@@ -783,4 +794,9 @@ def insert_statement(
         priority=priority,
         unique_key=unique_key,
     )
+    if row.has_chosen_id and generates_ids(to.table):
+        raise ValueError(
+            f"the definition of table {to.table.name!r} generates its ids, and the statement cannot check that a "
+            "chosen one is unique; omit the id, or use insert(…)"
+        )
     return inserter.statement(row, style)

@@ -55,14 +55,35 @@ It uses a subquery with two rows, which is an error in every mode.
 """
 _TOO_MANY_ROWS: Final = 1242
 """The error number for a subquery with several rows, with which `_IF_STRICT` fails."""
+_NO_TABLE: Final = (1049, 1146)
+"""The error numbers for an unknown database and an unknown table."""
 _ZONE: Final = "@@session.time_zone"
+
+
+def _columns(table: Table[Any], bind: Binding) -> str:
+    """Return the FROM and WHERE clauses that find a table's columns in the catalog."""
+    *schema, name = split_name(table.name)
+    where = f"TABLE_SCHEMA = {bind.value(schema[0]) if schema else 'DATABASE()'} AND TABLE_NAME = {bind.value(name)}"
+    return f"FROM information_schema.COLUMNS WHERE {where}"
 
 
 def _column(table: Table[Any], column: str, bind: Binding) -> str:
     """Return the FROM and WHERE clauses that find a column in the catalog."""
-    *schema, name = split_name(table.name)
-    where = f"TABLE_SCHEMA = {bind.value(schema[0]) if schema else 'DATABASE()'} AND TABLE_NAME = {bind.value(name)}"
-    return f"FROM information_schema.COLUMNS WHERE {where} AND COLUMN_NAME = {bind.value(column)}"
+    return f"{_columns(table, bind)} AND COLUMN_NAME = {bind.value(column)}"
+
+
+def _in_unique_index(width: int) -> str:
+    """Return a catalog condition for the columns that are in a unique index of at most `width` columns."""
+    same_table = "{0}.TABLE_SCHEMA = COLUMNS.TABLE_SCHEMA AND {0}.TABLE_NAME = COLUMNS.TABLE_NAME"
+    further_column = (
+        f"SELECT 1 FROM information_schema.STATISTICS t WHERE {same_table.format('t')} "
+        f"AND t.INDEX_NAME = s.INDEX_NAME AND t.SEQ_IN_INDEX > {width}"
+    )
+    return (
+        f"EXISTS (SELECT 1 FROM information_schema.STATISTICS s WHERE {same_table.format('s')} "
+        "AND s.COLUMN_NAME = COLUMNS.COLUMN_NAME AND s.NON_UNIQUE = 0 AND s.SUB_PART IS NULL "
+        f"AND NOT EXISTS ({further_column}))"
+    )
 
 
 def _is_unique(table: Table[Any]) -> str:
@@ -70,17 +91,8 @@ def _is_unique(table: Table[Any]) -> str:
 
     Without that index, no INSERT of a duplicate would fail.
     """
-    same_table = "{0}.TABLE_SCHEMA = COLUMNS.TABLE_SCHEMA AND {0}.TABLE_NAME = COLUMNS.TABLE_NAME"
-    further_column = (
-        f"SELECT 1 FROM information_schema.STATISTICS t WHERE {same_table.format('t')} "
-        f"AND t.INDEX_NAME = s.INDEX_NAME AND t.SEQ_IN_INDEX > {len(key_columns(table))}"
-    )
-    index = (
-        f"SELECT 1 FROM information_schema.STATISTICS s WHERE {same_table.format('s')} "
-        "AND s.COLUMN_NAME = COLUMNS.COLUMN_NAME AND s.NON_UNIQUE = 0 AND s.SUB_PART IS NULL "
-        f"AND NOT EXISTS ({further_column})"
-    )
-    return f"COALESCE(COLLATION_NAME REGEXP '_0900_bin|_nopad_bin', DATA_TYPE = 'varbinary') AND EXISTS ({index})"
+    is_exact = "COALESCE(COLLATION_NAME REGEXP '_0900_bin|_nopad_bin', DATA_TYPE = 'varbinary')"
+    return f"{is_exact} AND {_in_unique_index(len(key_columns(table)))}"
 
 
 def _due(table: Table[Any], name: str, due: When, bind: Binding) -> str:
@@ -173,6 +185,7 @@ class MysqlInserter(Inserter):
 
     driver = "pymysql"
     locks_what_inserts_read = True
+    unique_alone = _in_unique_index(1)
     unique_keys = _UniqueKeySql
     quote = staticmethod(DDL.quote)
     time = staticmethod(_due)
@@ -254,6 +267,12 @@ class MysqlInserter(Inserter):
 
     def column_query(self, table: Table[Any], column: str, condition: str, bind: Binding) -> str:
         return f"SELECT {condition} {_column(table, column, bind)}"
+
+    def table_query(self, table: Table[Any], bind: Binding) -> str:
+        return f"SELECT 1 {_columns(table, bind)}"
+
+    def may_lack_table(self, error: Exception) -> bool:
+        return code_of(_as_pymysql(error)) in _NO_TABLE
 
     async def _completed(self, connection: Any, row: ApplicationRow) -> ApplicationRow:
         table = row.table

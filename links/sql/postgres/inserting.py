@@ -203,6 +203,11 @@ class PostgresInserter(Inserter):
 
     driver = "psycopg"
     max_parameters = 32_767  # the limit of asyncpg, which SQLAlchemy may use
+    errors_abort_transactions = True
+    unique_alone = (
+        "EXISTS (SELECT FROM pg_catalog.pg_index WHERE indrelid = attrelid AND indisunique AND indisvalid "
+        "AND indpred IS NULL AND indnkeyatts = 1 AND indkey[0] = attnum)"
+    )
     quote = staticmethod(DDL.quote)
     time = staticmethod(_time)
     shared = PostgresSharedWrites(_insert)
@@ -272,6 +277,9 @@ class PostgresInserter(Inserter):
 
     def column_query(self, table: Table[Any], column: str, condition: str, bind: Binding) -> str:
         return f"SELECT {condition} {_attribute(table, column, bind)}"
+
+    def table_query(self, table: Table[Any], bind: Binding) -> str:
+        return f"SELECT 1 WHERE to_regclass({bind.value(DDL.qualified(split_name(table.name)))}) IS NOT NULL"
 
     async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
         """Insert rows with one statement on the application's connection, and return how many were written.

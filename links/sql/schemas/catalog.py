@@ -10,7 +10,7 @@ from links.sql.model.ddl import Ddl, IndexSpec
 from links.sql.model.schema import Column, ForeignKey, TableSchema
 from links.sql.model.session import Parameters, Query, Result, Session, StatementFailed
 from links.sql.model.statements import QueueSpec, Statements
-from links.sql.tables.table import Table, split_name
+from links.sql.tables.table import Table, generates_ids, split_name
 
 N = TypeVar("N", bound=Session)
 S = TypeVar("S", bound=TableSchema[Any])
@@ -31,7 +31,7 @@ def composite_key_problem(schema: TableSchema[Any], table: Table[Any]) -> str | 
     """
     if not schema.partitioned:
         return NOT_UNIQUE
-    if table.id in table.generated or callable(table.defaults.get(table.id)):
+    if generates_ids(table):
         return None
     return (
         "is unique only together with other columns, so a settlement could affect more than one row; if every id comes "

@@ -16,7 +16,7 @@ from links.errors import LinkError, PublishNotAccepted
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Session, StatementFailed
 from links.sql.schemas.catalog import Catalog
-from links.sql.schemas.validate import CREATE_TABLE, taken_name_problem
+from links.sql.schemas.validate import no_table, taken_name_problem
 from links.sql.tables.table import Table
 
 K = TypeVar("K")
@@ -90,7 +90,7 @@ async def _describe(
     catalog: Catalog[Any, TableSchema[Column]], table: Table[Any], missing: type[LinkError], session: Session
 ) -> TableSchema[Column]:
     if (found := await catalog.describe(session, table.name)) is None:
-        raise missing(f"there is no table {table.name!r}; {CREATE_TABLE}")
+        raise missing(no_table(table))
     if problem := taken_name_problem(table, found):
         raise missing(problem)
     return found.with_times(table)

@@ -72,6 +72,11 @@ def taken_name_problem(table: Table[Any], schema: TableSchema[Column]) -> str | 
     )
 
 
+def no_table(table: Table[Any]) -> str:
+    """Return the error text for a write to a table that does not exist."""
+    return f"there is no table {table.name!r}; {CREATE_TABLE}"
+
+
 def label_problem(column: Column | None, group: object) -> str | None:
     """Return an error text if a group column is an enum that lacks this group's name, and otherwise None."""
     if column is None or not column.labels or not isinstance(group, str) or group in column.labels:

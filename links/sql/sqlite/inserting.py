@@ -60,10 +60,15 @@ def _size_limit() -> SizeLimit:
     return SizeLimit(longest - ROOM_TO_GROW, "SQLite's maximum length of a row")
 
 
+def _columns(table: Table[Any], bind: Binding) -> str:
+    """Return a FROM item `listed`, which has a row for each column of a table."""
+    arguments = ", ".join(bind.value(part) for part in reversed(split_name(table.name)))  # table, then schema
+    return f"pragma_table_info({arguments}) AS listed"
+
+
 def _column(table: Table[Any], name: str, bind: Binding, what: str = "upper(trim(type))") -> str:
     """Return an expression for a property of a column, by default its declared type."""
-    arguments = ", ".join(bind.value(part) for part in reversed(split_name(table.name)))  # table, then schema
-    return f"(SELECT {what} FROM pragma_table_info({arguments}) WHERE lower(name) = lower({bind.value(name)}))"
+    return f"(SELECT {what} FROM {_columns(table, bind)} WHERE lower(name) = lower({bind.value(name)}))"
 
 
 def _time(table: Table[Any], name: str, when: When, bind: Binding) -> str:
@@ -88,6 +93,12 @@ class SqliteInserter(Inserter):
     driver = "sqlite3"
     style = "named"
     max_parameters = 999  # the limit before 3.32; later versions take quadratic time to bind many more by name
+    # The hidden columns `arg` and `schema` hold the pragma's arguments. An INTEGER PRIMARY KEY has no index.
+    unique_alone = (
+        "pk = 1 AND (SELECT max(k.pk) FROM pragma_table_info(listed.arg, listed.schema) AS k) = 1 "
+        "OR EXISTS (SELECT 1 FROM pragma_index_list(listed.arg, listed.schema) AS i WHERE i.`unique` AND NOT i.partial "
+        "AND (SELECT min(k.cid = listed.cid) FROM pragma_index_info(i.name, listed.schema) AS k))"
+    )
     quote = staticmethod(quote)
     time = staticmethod(_time)
 
@@ -142,6 +153,12 @@ class SqliteInserter(Inserter):
 
     def column_query(self, table: Table[Any], column: str, condition: str, bind: Binding) -> str:
         return f"SELECT CASE WHEN {_column(table, column, bind, condition)} THEN 1 ELSE 0 END"
+
+    def table_query(self, table: Table[Any], bind: Binding) -> str:
+        return f"SELECT 1 FROM {_columns(table, bind)}"
+
+    def may_lack_table(self, error: Exception) -> bool:
+        return "no such table" in str(error)
 
     async def _completed(self, connection: Any, row: ApplicationRow) -> ApplicationRow:
         table = row.table

@@ -611,6 +611,11 @@ def defaults_of(table: Table[Any]) -> Mapping[str, Any]:
     return {**added, **table.defaults}
 
 
+def generates_ids(table: Table[Any]) -> bool:
+    """Return whether a definition says that each id is new. Only then may its table lack a unique index on the id."""
+    return table.id in table.generated or callable(table.defaults.get(table.id))
+
+
 def only_payloads_differ(table: Table[Any]) -> bool:
     """Return whether rows that are inserted with the same options agree in all columns but the payload."""
     return table.payload is not None and not any(map(callable, defaults_of(table).values()))

@@ -19,6 +19,7 @@ from links.sql.connections.runner import BlockScoped, run_blocking
 from links.sql.model.schema import Column
 from links.sql.model.session import Parameters, ProxyConnection, Result
 from links.sql.model.statements import no_unique_index
+from links.sql.schemas.validate import no_table
 from links.sql.tables.table import Table, defaults_of
 from links.sql.tables.times import NOW
 from links.sql.writing.known_tables import Facts, facts_of, forgetting
@@ -71,6 +72,7 @@ class ApplicationRow(NamedTuple):
         keyed: What to do about a row that has the same unique key, if this one has such a key.
         notify: Whether to announce the row when the transaction commits, if the database can.
         closes: The job set that the row closes, which is also its unique key, if any.
+        has_chosen_id: Whether the caller has given the id, instead of the database or the definition's defaults.
     """
 
     table: Table[Any]
@@ -81,6 +83,7 @@ class ApplicationRow(NamedTuple):
     keyed: KeyAction | None = None
     notify: Notify = Notify.NEVER
     closes: str | None = None
+    has_chosen_id: bool = False
 
     @property
     def times(self) -> dict[str, When]:
@@ -173,6 +176,14 @@ def unknown_id(table: Table[Any]) -> PublishNotAccepted:
     )
 
 
+def id_not_unique(table: Table[Any]) -> PublishNotAccepted:
+    """Return the error for a chosen id that the table could hold twice. Finishing either row would remove both."""
+    return PublishNotAccepted(
+        f"table {table.name!r}: nothing was written, because column {table.id!r} (id) has no unique index of its own, "
+        "so a chosen id could repeat; omit the id"
+    )
+
+
 class Binding:
     """Collects the parameters of a statement for the application's driver."""
 
@@ -247,6 +258,10 @@ class Inserter(ABC):
     """The dialect's statements for merging concurrent writes by unique key, if it has any."""
     locks_what_inserts_read: ClassVar[bool] = False
     """Whether an INSERT locks the rows and gaps that its subquery reads, so that other writers would wait."""
+    errors_abort_transactions: ClassVar[bool] = False
+    """Whether a transaction can only be rolled back once one of its statements has failed."""
+    unique_alone: ClassVar[str]
+    """A condition for `holds`, which is true of a column that has a unique index without other columns."""
     max_parameters: ClassVar[float] = math.inf
     """The most parameters of a statement that every supported version and driver accepts."""
 
@@ -379,18 +394,54 @@ class Inserter(ABC):
                 known[column, condition] = bool(int(value or 0))
         return bool(known.get((column, condition)))
 
+    @abstractmethod
+    def table_query(self, table: Table[Any], bind: Binding) -> str:
+        """Return a query that finds a row in the catalog if the table exists."""
+
+    def may_lack_table(self, error: Exception) -> bool:
+        """Return whether a driver's or framework's error says that some table does not exist."""
+        return False
+
+    async def _has_table(self, connection: Any, table: Table[Any]) -> bool:
+        bind = Binding(self.style, self.quote)
+        return bool((await self.execute(connection, self.table_query(table, bind), bind.values)).rows)
+
+    async def _in_table(self, connection: Any, table: Table[Any], write: Callable[[], Awaitable[Any]]) -> Any:
+        """Call `write`, or raise `PublishNotAccepted` if the table is missing. The transaction stays usable then.
+
+        Where possible, the table is looked for only after a failure. On SQLite, a transaction that has begun with a
+        read would not wait for other writers.
+        """
+        if self.errors_abort_transactions:
+            known = self.known(connection, table.name)
+            if not known.get("exists") and not await self._has_table(connection, table):
+                raise PublishNotAccepted(no_table(table))
+            known["exists"] = True
+            return await write()
+        try:
+            return await write()
+        except Exception as error:
+            # A missing table also fails the checks of its columns, which then name the wrong cause.
+            suspect = isinstance(error, PublishNotAccepted) or self.may_lack_table(error)
+            if suspect and not await self._has_table(connection, table):  # noqa: ASYNC120 -- these drivers block
+                raise PublishNotAccepted(no_table(table)) from None
+            raise
+
     def is_async(self, connection: Any) -> bool:
         """Return whether the application's connection has an async driver."""
         return False
 
     def apply(self, connection: Any, row: ApplicationRow) -> Any:
         """Insert, replace or cancel a row. Returns `row.result`, which is awaitable if the connection `is_async`."""
-        return self.run(connection, row.table.name, partial(self._apply, connection, row))
+        write = partial(self._apply, connection, row)
+        return self.run(connection, row.table.name, partial(self._in_table, connection, row.table, write))
 
     def apply_many(self, connection: Any, rows: Sequence[ApplicationRow], *, notify: Notify) -> Any:
         """Insert rows that have no unique keys. The result is awaitable if the connection `is_async`."""
-        table = rows[0].table.name if rows else ""
-        return self.run(connection, table, partial(self._apply_many, connection, rows, notify=notify))
+        write = partial(self._apply_many, connection, rows, notify=notify)
+        if not rows:
+            return self.run(connection, "", write)
+        return self.run(connection, rows[0].table.name, partial(self._in_table, connection, rows[0].table, write))
 
     def run(self, connection: Any, table: str, write: Callable[[], Awaitable[Any]]) -> Any:
         """Call `write`, and forget the table's cached facts if it fails. Returns a coroutine if the driver is async."""
@@ -405,6 +456,7 @@ class Inserter(ABC):
         if not rows:
             return
         await self._prepare_sets(connection, rows[0])
+        await self._check_ids(connection, rows)
         rows = await self.completed(connection, rows)
         max_size = await self.max_size(connection)
         sizes = [*map(_size, rows)]
@@ -421,6 +473,13 @@ class Inserter(ABC):
                 )
         if notify is not Notify.NEVER:
             await self.notify(connection, rows[0]._replace(notify=notify))
+
+    async def _check_ids(self, connection: Any, rows: Sequence[ApplicationRow]) -> None:
+        """Raise `PublishNotAccepted` if a row has a chosen id, and the table would not refuse a repeated one."""
+        table = rows[0].table
+        chosen = any(row.has_chosen_id for row in rows)
+        if chosen and not await self.holds(connection, table, table.id, self.unique_alone):
+            raise id_not_unique(table)
 
     async def _prepare_sets(self, connection: Any, row: ApplicationRow) -> None:
         """Before a member or a closing job is written, list its table, and look for another closing job of its set.
@@ -458,6 +517,7 @@ class Inserter(ABC):
         if may_be_too_large(row.columns.values()):
             await self.check_application_row(connection, row)
         await self._prepare_sets(connection, row)
+        await self._check_ids(connection, [row])
         if row.keyed is None:
             return row.result(await write())
         sql = self.key_sql(row, self.style)

@@ -30,6 +30,7 @@ from links.sql.writing.inserter import (
     When,
     column_for,
     default_values,
+    id_not_unique,
     insert_suppressed,
     looks_numeric,
     unknown_id,
@@ -58,10 +59,14 @@ Notifying: TypeAlias = Callable[
 
 
 class NewMessage(NamedTuple):
-    """A message to insert, with its due time if it has one."""
+    """A message to insert, with its due time if it has one.
+
+    With `restores_id`, it is a row that returns under its old id, and the caller has found that id to be free.
+    """
 
     message: OutgoingMessage
     when: When | None
+    restores_id: bool = False
 
 
 class Insert(Operation):
@@ -101,7 +106,7 @@ class Insert(Operation):
         shapes: tuple[tuple[object, ...], ...] = ()
         kind = self._merges_as() if len(messages) == 1 and self.monitored else None
         if kind is not None:
-            message, when = messages[0]
+            message, when, _ = messages[0]
             omitted = (not message.headers, message.key is None, message.member_of is None)
             shapes = ((writer, kind, omitted, type(when), type(message.priority)),)
         self.lane = writer.lane(shapes, small=size + len(messages) * ROW_OVERHEAD < _SHARED_SIZE)
@@ -377,6 +382,8 @@ class TableWriter:
         table = self.table
         message = new.message
         row = self._content(schema, message.body)
+        if table.id in row and not new.restores_id:
+            self._check_chosen_id(schema)
         if table.group:
             row[table.group] = group
         if message.headers:
@@ -413,6 +420,12 @@ class TableWriter:
                     "use a binary column or encode the value as text"
                 )
         return row
+
+    def _check_chosen_id(self, schema: TableSchema[Column]) -> None:
+        """Raise `PublishNotAccepted` if the id in a row-mode body replaces a default, and could repeat."""
+        table = self.table
+        if schema.partitioned and table.id in table.defaults and {schema.fold(table.id)} not in schema.unique:
+            raise id_not_unique(table)
 
     def _content(self, schema: TableSchema[Column], body: bytes) -> NewRow:
         """Convert a message's body to column values: the payload or, in row mode, the members of its JSON object."""

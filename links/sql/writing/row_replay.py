@@ -50,7 +50,7 @@ async def restore_row(writer: TableWriter, queue: Statements[Any], message: Outg
             if not await _reopen(session, queue, row):
                 # The column's default can be the same for several rows, whose ids would then decide their order.
                 due = 0.0 if table.retry_after and table.retry_after not in table.generated else None
-                new = NewMessage(attrs.evolve(message, body=publishable_row(schema, row)), due)
+                new = NewMessage(attrs.evolve(message, body=publishable_row(schema, row)), due, restores_id=True)
                 await _insert(session, queue, row, partial(Insert, writer, queue.spec.group, [new]))
     except (StatementFailed, ValueError, RecursionError) as error:
         if isinstance(error, StatementFailed) and Failure.BAD_ROW not in error.failure:

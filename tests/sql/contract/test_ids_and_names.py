@@ -2,15 +2,18 @@
 
 import re
 import uuid
+from contextlib import nullcontext
+from itertools import count
 
 import attrs
 import pytest
 
 from actors import Subscription, connected, open_runtime
 from actors.admin import DeadLetters, check
-from links.sql import AdvisoryLock, Table, insert
+from links.errors import PublishNotAccepted
+from links.sql import AdvisoryLock, Table, insert, insert_many, insert_statement
 from settlement import Ack, Backoff, DeadLetter, OutgoingMessage, Policy
-from tests.support.sql_databases import application_connection, dialect_of, run_script
+from tests.support.sql_databases import application_connection, dialect_of, insert_committed, run_script
 from tests.support.sql_variants import Backend, backends, cases, linked, receive, settle
 from tests.support.waiting import PATIENCE
 
@@ -60,6 +63,74 @@ async def test_generated_ids_pass_explicit_ones(backend):
 def test_an_unknown_id_type_is_refused():
     with pytest.raises(ValueError, match="id_type must be 'integer', 'text' or 'uuid', not 'int'"):
         Table.standard("jobs", id_type="int")
+
+
+@backends("lease", long=())
+@pytest.mark.parametrize(
+    ("key", "is_unique"),
+    [
+        ("PRIMARY KEY (id)", True),
+        ("PRIMARY KEY (part), UNIQUE (id)", True),
+        ("PRIMARY KEY (id, part)", False),
+        ("PRIMARY KEY (part), UNIQUE (part, id)", False),
+    ],
+)
+def test_a_chosen_id_needs_a_unique_index_of_its_own(backend, key, is_unique):
+    backend.run(f"CREATE TABLE jobs (id integer NOT NULL, part integer NOT NULL, {key})")
+    rows = Table("jobs", id="id")
+    with application_connection(backend) as connection:
+        for write in (
+            lambda: insert(connection, rows, {"part": 1}, id=1),
+            lambda: insert(connection, rows, {"id": 2, "part": 2}),
+            lambda: insert_many(connection, rows, [{"id": 3, "part": 3}]),
+        ):
+            with nullcontext() if is_unique else pytest.raises(PublishNotAccepted, match=r"'jobs'.*'id'"):
+                write()
+        connection.commit()
+    assert len(backend.rows()) == 3 * is_unique
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+async def test_a_partitioned_table_takes_only_the_ids_that_its_definition_generates(backend):
+    create = "CREATE TABLE jobs (id integer, part integer, PRIMARY KEY (id, part)) PARTITION BY"
+    run_script(
+        backend,
+        backend.choose(
+            postgres=f"{create} RANGE (part); CREATE TABLE every_part PARTITION OF jobs DEFAULT",
+            mysql=f"{create} HASH (part) PARTITIONS 2",
+        ),
+    )
+    rows, broker = Table("jobs", id="id", defaults={"id": count(1).__next__}), backend.broker()
+    async with connected(broker):
+        insert_committed(backend, rows, {"part": 1})
+        await broker.publisher(rows).publish(b'{"part": 2}')
+        with pytest.raises(PublishNotAccepted, match=r"'jobs'.*'id'"):
+            insert_committed(backend, rows, {"part": 3}, id=1)
+        with pytest.raises(PublishNotAccepted, match=r"'jobs'.*'id'"):
+            await broker.publisher(rows).publish(b'{"id": 1, "part": 3}')
+    for definition in (rows, Table("jobs", id="id", generated="id")):
+        with pytest.raises(ValueError, match="'jobs'"):
+            insert_statement(dialect_of(backend), definition, {"part": 3}, id=1)
+    assert backend.run("SELECT id, part FROM jobs ORDER BY id") == [(1, 1), (2, 2)]
+
+    await broker.create(letters := Table.standard("letters"))
+    policy = Policy(dead_letter=broker.publisher(letters))
+    subscription = Subscription(broker.queue(rows), reject, policy=policy)
+    async with open_runtime(subscription) as runtime:
+        await runtime.wait_for("jobs", dead_lettered=2, within=PATIENCE)
+    assert (await DeadLetters(subscription).replay()).done == 2
+    assert backend.run("SELECT id, part FROM jobs ORDER BY id") == [(1, 1), (2, 2)]
+
+
+@backends("lease", long=())
+async def test_a_chosen_id_that_is_in_use_never_skips_a_message(backend):
+    jobs = Table.standard("jobs", unique_key=True)
+    await backend.broker().create(jobs)
+    insert_committed(backend, jobs, b"first", id=1)
+    for unique_key in (None, "new"):
+        with pytest.raises((backend.driver.IntegrityError, PublishNotAccepted)):
+            insert_committed(backend, jobs, b"second", id=1, unique_key=unique_key)
+    assert backend.run("SELECT body FROM jobs") == [(b"first",)]
 
 
 @backends("lease")

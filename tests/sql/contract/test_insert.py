@@ -281,8 +281,6 @@ def test_sqlite_insert_failures_are_raised(lite: sqlite3.Connection) -> None:
         insert(lite, ORDERS, "x", delay=1.0)
     with pytest.raises(sqlite3.OperationalError, match="integer overflow"):
         lite.execute(*insert_statement("sqlite", ORDERS, "x", delay=1.0, style="named"))
-    with pytest.raises(PublishNotAccepted, match=r"'due' must exist"):
-        insert(lite, ORDERS.renamed("none"), "x", delay=1.0)
     assert insert(lite, ORDERS, "x", id=1)
     with pytest.raises(sqlite3.IntegrityError, match="UNIQUE"):
         insert(lite, ORDERS, "y", id=1)
@@ -402,7 +400,7 @@ class TestApplicationTransactions:
         with psycopg.connect(database) as connection:
             with pytest.raises(psycopg.errors.NotNullViolation, match="shop"), connection.transaction():
                 insert(connection, tables.table(), b"x")
-            with pytest.raises(psycopg.errors.UndefinedTable), connection.transaction():
+            with pytest.raises(PublishNotAccepted, match="'nowhere'"), connection.transaction():
                 insert(connection, tables.table("nowhere"), b"x")
             with pytest.raises(PublishNotAccepted, match="a trigger suppressed the INSERT"), connection.transaction():
                 insert(connection, tables.table(), b"deaf", id=5)

@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from actors import Job, Subscription, open_runtime
 from links.errors import PublishNotAccepted, TransactionUsageError
-from links.sql import AdvisoryLock, Outbox, SqlBroker, Table, insert, insert_many, transaction
+from links.sql import AdvisoryLock, Outbox, SqlBroker, Table, cancel, insert, insert_many, replace, transaction
 from links.sql.model.timing import TIMING
 from settlement import Ack, Policy, Retry
 from tests.support.outbox_fixtures import BOTH, RECORDS, FakePublisher, made
@@ -32,6 +32,7 @@ import sys
 from urllib.parse import urlsplit
 from django.conf import settings
 from django.db import connection, transaction
+from links.errors import PublishNotAccepted
 from links.memory import MemoryBroker
 from links.sql import Outbox, OutboxTable, SqlBroker, Table, insert, insert_many
 
@@ -47,6 +48,10 @@ outbox = Outbox(OutboxTable("outbox", **{RECORDS.roles}), SqlBroker(sys.argv[1])
 outbox.register("orders", MemoryBroker().publisher("orders"))
 for body in (b"undone", b"\\xff"):
     with transaction.atomic():
+        try:
+            insert(connection, mails.renamed("missing"), body)
+        except PublishNotAccepted as error:
+            assert "trio-settlement create" in str(error), error
         assert insert(connection, mails, body, dict(x=b"1"), delay=5, id=7)
         key = outbox.record(connection, "orders", body)
         insert_many(connection, mails.renamed("dead_mails"), [body] * 2, dict(x=b"1"), delay=5)
@@ -127,6 +132,68 @@ def test_an_async_sqlalchemy_session(tables, outbox):
             return await outbox.record(session, "orders", b"\xff")
 
     assert_committed(tables, asyncio.run(write()), 2)
+
+
+def writes_before_create(tables):
+    """Return each kind of write to a table that is named `missing`, as a function of the connection."""
+    job = Job("missing", int, unique_key=True)
+    outbox = Outbox(attrs.evolve(RECORDS, table="missing"), SqlBroker(tables.url))
+    outbox.register("orders", FakePublisher())
+    return [
+        lambda connection: insert(connection, job, 1),
+        lambda connection: insert(connection, job, 1, delay=5, return_id=True),
+        lambda connection: insert(connection, job, 1, unique_key="k"),
+        lambda connection: insert(connection, job, 1, id=7),
+        lambda connection: insert(connection, Job("missing", int, member=True), 1, member_of="set"),
+        lambda connection: insert(connection, Table("missing", id="id"), {"total": 1}),
+        lambda connection: insert_many(connection, job, [1, 2]),
+        lambda connection: insert_many(connection, job, [1, 2], delay=5),
+        lambda connection: replace(connection, job, "k", 1),
+        lambda connection: cancel(connection, job, "k"),
+        lambda connection: outbox.record(connection, "orders", b"a"),
+    ]
+
+
+def names_the_missing_table():
+    return pytest.raises(PublishNotAccepted, match=r"no table 'missing'.*trio-settlement create")
+
+
+@pytest.mark.parametrize("through", ["driver", "sqlalchemy"])
+def test_a_write_before_create_names_the_table_and_leaves_the_transaction_usable(tables, through):
+    with engine_for(tables).connect() as opened:
+        connection = opened if through == "sqlalchemy" else opened.connection.driver_connection
+        insert(connection, JOBS, b"kept")
+        for write in writes_before_create(tables):
+            with names_the_missing_table():
+                write(connection)
+        connection.commit()
+        tables.run(*JOBS.renamed("missing").ddl_statements(tables.url.partition(":")[0]))
+        assert insert(connection, Job("missing", int), 1, delay=5, id=7)
+    assert tables.run("SELECT body FROM jobs") == [(b"kept",)]
+
+
+async def test_a_write_before_create_names_the_table_in_one_of_our_transactions(tables):
+    broker = SqlBroker(tables.url)
+    async with broker.connect(), broker.transaction() as connection:
+        for write in writes_before_create(tables):
+            with names_the_missing_table():
+                await write(connection)
+        await insert(connection, JOBS, b"kept")
+    assert tables.run("SELECT body FROM jobs") == [(b"kept",)]
+
+
+@pytest.mark.parametrize("tables", BOTH[1:2], indirect=True)
+def test_a_write_before_create_names_the_table_in_an_async_session(tables):
+    async def write_all():
+        engine = create_async_engine(engine_url(tables), poolclass=sqlalchemy.NullPool)
+        async with AsyncSession(engine) as session, session.begin():
+            for write in writes_before_create(tables):
+                with names_the_missing_table():
+                    await write(session)
+            await insert(session, JOBS, b"kept", id=7)
+
+    asyncio.run(write_all())
+    assert tables.run("SELECT body FROM jobs") == [(b"kept",)]
 
 
 @pytest.mark.parametrize("notify", [True, None])
@@ -295,7 +362,7 @@ async def test_a_handlers_inserts_commit_only_with_its_ack(tables, outbox, claim
         async with transaction(delivery) as connection:
             with trio.move_on_after(0):
                 await insert_mail(connection, b"cancelled")
-            assert [await insert_mail(connection, body) for _ in range(2)] == [True, False]
+            assert await insert_mail(connection, body) is True
             await insert_two(connection, body)
             keys.append(await outbox.record(connection, "orders", body))
         return outcome
