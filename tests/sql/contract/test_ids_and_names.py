@@ -92,7 +92,7 @@ def test_a_chosen_id_needs_a_unique_index_of_its_own(backend, key, is_unique):
 
 @backends("postgres lease", "mariadb lease", "mysql lease")
 async def test_a_partitioned_table_takes_only_the_ids_that_its_definition_generates(backend):
-    create = "CREATE TABLE jobs (id integer, part integer, PRIMARY KEY (id, part)) PARTITION BY"
+    create = "CREATE TABLE jobs (id integer, part integer, attempt integer, PRIMARY KEY (id, part)) PARTITION BY"
     run_script(
         backend,
         backend.choose(
@@ -100,7 +100,7 @@ async def test_a_partitioned_table_takes_only_the_ids_that_its_definition_genera
             mysql=f"{create} HASH (part) PARTITIONS 2",
         ),
     )
-    rows, broker = Table("jobs", id="id", defaults={"id": count(1).__next__}), backend.broker()
+    rows, broker = Table("jobs", id="id", attempt="attempt", defaults={"id": count(1).__next__}), backend.broker()
     async with connected(broker):
         insert_committed(backend, rows, {"part": 1})
         await broker.publisher(rows).publish(b'{"part": 2}')
@@ -114,7 +114,7 @@ async def test_a_partitioned_table_takes_only_the_ids_that_its_definition_genera
     assert backend.run("SELECT id, part FROM jobs ORDER BY id") == [(1, 1), (2, 2)]
 
     await broker.create(letters := Table.standard("letters"))
-    policy = Policy(dead_letter=broker.publisher(letters))
+    policy = Policy(max_attempts=5, dead_letter=broker.publisher(letters))
     subscription = Subscription(broker.queue(rows), reject, policy=policy)
     async with open_runtime(subscription) as runtime:
         await runtime.wait_for("jobs", dead_lettered=2, within=PATIENCE)
