@@ -15,7 +15,6 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar, overload
 import attrs
 
 from links.abc import LimitStore, Publisher, SettlementMode, Source
-from links.runtime import resources_of
 from settlement.breaker import Breaker
 from settlement.callables import argument_problem, signature_of, sync_call_problem
 from settlement.delivery import Delivery
@@ -161,9 +160,7 @@ class Subscription(Generic[T]):
             _check_serial_by(source, serial_by),
             _check_on_dead_letter(source.name, on_dead_letter),
         )
-        limit = in_flight_limit(self)  # raises if the source cannot serve this concurrency
-        for resource in resources_of(handler):
-            resource.review(source, limit, 1)
+        in_flight_limit(self)  # raises if the source cannot serve this concurrency
 
 
 @attrs.frozen(init=False, eq=False)
@@ -295,9 +292,7 @@ class BatchSubscription(Generic[T]):
         )
         if not isinstance(isolate_failures, bool):
             raise ValueError(f"isolate_failures must be True or False, not {isolate_failures!r}")
-        limit = in_flight_limit(self)  # raises if the source cannot serve this concurrency
-        for resource in resources_of(handler):
-            resource.review(source, limit, size)
+        in_flight_limit(self)  # raises if the source cannot serve this concurrency
 
 
 AnySubscription: TypeAlias = Subscription[Any] | BatchSubscription[Any]

@@ -592,15 +592,6 @@ class Source(ABC, Generic[R]):
     def check_within(self, within: float) -> None:
         """For the runtime: raise `ValueError` if a handler cannot keep its delivery for `within` seconds."""
 
-    def review_handler(self, handler: object, limit: int, size: int) -> None:
-        """For the runtime: in `actors.admin.check`, warn if a handler's calls would fail. Does nothing by default.
-
-        Args:
-            handler: The subscription's handler.
-            limit: The maximum number of unsettled deliveries.
-            size: The number of deliveries per handler call.
-        """
-
     @property
     def place(self) -> Hashable:
         """For the runtime: the queue's identity, which is equal for sources of one broker that compete for messages."""

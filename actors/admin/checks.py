@@ -142,7 +142,6 @@ async def check_all(
             for subscription in (*consumers, *relays):
                 name = subscription.name
                 _review_policy(subscription)
-                _review_handler(subscription)
                 with reporting():
                     attached = await _start(subscription, stack)
                     await _check_dead_letters(subscription, attached=attached)
@@ -208,10 +207,6 @@ def _review_policy(subscription: AnySubscription) -> None:
     policy = subscription.policy
     if policy.max_attempts is None and policy.dead_letter is not None:
         log.warning("the first retry is dead-lettered, because max_attempts is not set")
-
-
-def _review_handler(subscription: AnySubscription) -> None:
-    subscription.source.review_handler(subscription.handler, in_flight_limit(subscription), _batch_size(subscription))
 
 
 def _batch_size(subscription: AnySubscription) -> int:
