@@ -12,7 +12,8 @@ __all__ = ["HandlerCrashed", "HandlerFailed", "LinkGaveUp", "ObserverFailed"]
 class HandlerFailed(Exception):
     """A handler or decoder failed and the policy chose `FailFast`, or a policy function itself failed.
 
-    The original exception is `__cause__`. The delivery is left unsettled, so the broker redelivers it.
+    It is also raised if a handler asks for a `transaction` that its source can never give. The original exception is
+    `__cause__`. The delivery is left unsettled, so the broker redelivers it.
 
     Attributes:
         subscription: The subscription's name.

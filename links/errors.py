@@ -145,6 +145,13 @@ class Unavailable(Exception):
     for_one: bool = False
 
 
+class Misconfigured(Exception):
+    """Internal. Marks an error that a handler got from the library, and would get for every message.
+
+    The runtime stops instead of asking the policy, and gives the attempt back.
+    """
+
+
 class SettlementUnknown(SettlementError):
     """The settlement was sent but not confirmed, so the message may be redelivered."""
 

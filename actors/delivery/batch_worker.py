@@ -208,7 +208,7 @@ class BatchWorker(Worker):
         # No message is at fault if connections are missing, but a batch may need more than a single delivery does.
         if missing := failure.missing_connections:
             return len(batch) > 1 and any(each.for_one for each in missing)
-        return self.caller.isolates(batch)
+        return self.caller.isolates(batch) and not failure.is_misconfigured
 
     def _split(self, batch: list[Received[Any]], why: str, failure: Exception | None = None) -> None:
         """Return the deliveries of a failed batch to the backlog, each to be handled alone."""

@@ -38,7 +38,7 @@ from actors.subscription import AnySubscription, BatchSubscription
 from actors.supervision.drain import Drain
 from links.abc import Received, log
 from links.base.cleanup import CleanupLimit
-from links.runtime import PROBLEMS
+from links.runtime import PROBLEMS, TIME_LIMIT
 from settlement.circuit import Charge
 from settlement.groups import raise_bare
 from settlement.outcomes import SKIPPED, Ack, is_ack, per_delivery
@@ -161,6 +161,8 @@ class Caller:
             raise
         self.deliveries = self._members = ()
         if failure is not None:
+            if failure.is_misconfigured:
+                self._in_flight.interrupt()  # The runtime is about to stop, for which no message is to blame.
             return failure
         if result is None or (type(result) is Ack and result is not SKIPPED):
             return None
@@ -379,8 +381,12 @@ def _with_time_limit(handler: Handler, subscription: AnySubscription) -> Handler
         return handler
 
     async def limited(argument: Any) -> object:
-        with trio.move_on_after(within):
-            return await handler(argument)
+        with trio.move_on_after(within) as scope:
+            token = TIME_LIMIT.set(scope)
+            try:
+                return await handler(argument)
+            finally:
+                TIME_LIMIT.reset(token)
         raise trio.TooSlowError(f"{name}: the handler was cancelled because it ran longer than within={within:g} s")
 
     return limited

@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 import attrs
 
 from links.abc import Received
-from links.errors import RolledBack, Unavailable
+from links.errors import Misconfigured, RolledBack, Unavailable
 from settlement.circuit import Charge
 from settlement.failures import FailureRecord
 from settlement.groups import leaves
@@ -52,6 +52,11 @@ class HandlerError:
         found = [each for each in errors if isinstance(each, Unavailable)]
         return found if len(found) == len(errors) else []
 
+    @property
+    def is_misconfigured(self) -> bool:
+        """Whether the handler has asked the library for something that it can never get, whatever the message."""
+        return any(isinstance(each, Misconfigured) for each in leaves(self.error))
+
 
 @attrs.frozen(eq=False)
 class NotCommitted:
@@ -86,6 +91,7 @@ class Stage(Enum):
         DECODING: The message could not be decoded.
         HANDLER: The handler has raised an exception, or has asked for a dead letter although there is no destination.
         RETURNING: The handler has returned something that is not an outcome.
+        SETUP: The handler cannot work as it is set up, for which no message is to blame.
         COMMITTING: The database has refused the handler's writes.
         WAITING: The database was unavailable, for which no message is to blame.
     """
@@ -93,6 +99,7 @@ class Stage(Enum):
     DECODING = auto()
     HANDLER = auto()
     RETURNING = auto()
+    SETUP = auto()
     COMMITTING = auto()
     WAITING = auto()
 

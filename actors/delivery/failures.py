@@ -20,6 +20,7 @@ from settlement.policy import FailFast
 _ADVICE: Final = {
     Stage.DECODING: "it cannot be decoded: fix the decoder or the message, or change on_undecodable in the Policy",
     Stage.RETURNING: "make the handler return None or an outcome",
+    Stage.SETUP: "the handler would fail in the same way for every message, so change it as the cause says",
 }
 """What to do if the runtime stops at these stages. `HandlerFailed` has the advice for the others."""
 _SPARED: Final = "the service may be down, so the message will be tried again without using an attempt"

@@ -83,6 +83,8 @@ class Outcomes:
                 return (Decision(received, DeadLetter(), error) for received in batch)
             case Undecodable(error):
                 return (self._ask(policy.undecodable, received, error, Stage.DECODING) for received in batch)
+            case HandlerError(error) if ending.is_misconfigured:
+                return (Decision(received, FailFast(), error, Stage.SETUP) for received in batch)
             case HandlerError(error) if ending.missing_connections:
                 return _postponed(batch, WAITED.delay, error)
             case HandlerError(error, charges):
