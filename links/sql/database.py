@@ -152,7 +152,7 @@ class Database:
     def _use(self, dialect: Dialect) -> None:
         self.dialect = dialect
         self.broker.name = dialect.name
-        self.pool = TransactionPool(dialect, 1 if dialect.single_writer else self._pool_size, durable=True)
+        self.pool = TransactionPool(dialect, self._pool_size, durable=True)
         """The connections for inboxes and `SqlBroker.transaction`."""
         self._canonical = lru_cache(maxsize=1024)(dialect.canonical)
         """Returns the canonical spelling of a table's name. It is cached, because every publish needs it."""

@@ -13,15 +13,14 @@ from typing import Any, TypeVar, cast
 import attrs
 import trio
 
-from links.abc import InSets, Link, Lost, Publisher, SettlementMode, Source, in_background, log
+from links.abc import InSets, Link, Lost, Publisher, SettlementMode, Source, in_background
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed, PublishNotAccepted
-from links.runtime import CHECKING, resources_of
+from links.runtime import CHECKING
 from links.sql.connections.shared import Connections
 from links.sql.connections.submissions import Submission
 from links.sql.connections.transaction_pool import TransactionPool
 from links.sql.consuming.custom import check_custom
-from links.sql.consuming.handler_code import names_function
-from links.sql.consuming.handler_transactions import check_one_call, guarded, handle_of
+from links.sql.consuming.handler_transactions import guarded, handle_of
 from links.sql.consuming.link import LinkContext
 from links.sql.consuming.outages import Losses, held_for_a_pause, uncounted
 from links.sql.consuming.polling import AUTOMATIC, PollSchedule
@@ -49,7 +48,6 @@ from links.sql.schemas.validate import (
 )
 from links.sql.sets.store import set_store
 from links.sql.tables.table import Table, check_table, roles_in_sets, takes_part_in_sets
-from links.sql.transaction import transaction
 from links.sql.writing.row_replay import publishable_row
 from settlement import sql
 from settlement.delivery import Delivery
@@ -351,22 +349,6 @@ class SqlQueue(Source[R]):
                 self._note_destination(self._database, to, None)
         if isinstance(to, str) and moves_dead_letters(self.table, policy, self.custom_events):
             self._database.moved_to.add(self._database.identify(to, None))
-
-    def review_handler(self, handler: object, limit: int, size: int) -> None:
-        """For the runtime: warn if a handler's code names `transaction`, which would raise. Does no I/O.
-
-        Args:
-            handler: The subscription's handler.
-            limit: The maximum number of unsettled deliveries.
-            size: The batch size.
-        """
-        if resources_of(handler):  # Its transaction is then an inbox's, which has checked this for its own database.
-            return
-        try:
-            check_one_call(self._database.dialect, limit, size)
-        except ValueError as error:
-            if names_function(handler, transaction):
-                log.warning("the handler seems to use transaction(…), which would fail on every attempt: %s", error)
 
     def _note_destination(self, database: Database, table: str, group: str | None) -> None:
         """Register this queue's dead-letter destination, so that a replay can tell if several queues share it."""

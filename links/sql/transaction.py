@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import Any, Protocol, cast
 
 import trio
 
 from links.abc import log, log_fields
-from links.errors import LinkBroken, OperationFailed, TransactionUsageError, Unavailable
-from links.runtime import PROBLEMS, keep_open
+from links.errors import LinkBroken, Misconfigured, OperationFailed, TransactionUsageError, Unavailable
+from links.runtime import PROBLEMS, keep_open, outside_time_limit
 from links.sql.connections.runner import BlockScoped
 from links.sql.connections.transaction_pool import PooledTransaction, held, let_go
 from links.sql.connections.transactions import End, Transaction, moment
 from links.sql.consuming.handler_transactions import (
     ClaimHandle,
     InboxTransaction,
+    NoTransaction,
     batch_of,
     handle_of,
     not_in_flight,
@@ -34,6 +35,10 @@ _UNAWAITED = "insert(…) or record(…) was never awaited and wrote nothing; aw
 
 class NoConnection(OperationFailed, Unavailable):
     """A handler transaction could not begin."""
+
+
+class NotOnTrio(RuntimeError, Misconfigured):
+    """A handler that does not run on trio has asked for a handler transaction."""
 
 
 class SqlConnection(Protocol):
@@ -81,8 +86,8 @@ async def transaction(delivery: Delivery[Any] | Sequence[Delivery[Any]]) -> Asyn
     Given a batch, or a part of one, this is one transaction for the whole batch, which commits only if all of its
     deliveries are acknowledged. In a handler that `Inbox.tracked` wraps, it is the inbox's transaction, whatever the
     transport. Blocks cannot be nested, so to undo one delivery's writes, open a block for each and catch its exception.
-    In a batch handler, `transaction(delivery)` joins the batch's transaction if that has begun. Otherwise each delivery
-    keeps a connection until the handler returns, and two that write the same row wait for ever.
+    In a batch handler, `transaction(delivery)` joins the batch's transaction if that has begun, and always on SQLite.
+    Otherwise each delivery keeps a connection until the handler returns, and two that write the same row wait for ever.
 
     The connection is a `SqlConnection`. What else it can do depends on the database:
 
@@ -91,7 +96,7 @@ async def transaction(delivery: Delivery[Any] | Sequence[Delivery[Any]]) -> Asyn
     * On MySQL and MariaDB `await execute(statement, parameters)` returns a list of rows.
       Avoid DDL, which commits implicitly. A deadlock rolls back all blocks.
     * On SQLite `execute` does the same. The whole database is locked from the start of the first block until
-      settlement, so the subscription must have `concurrency=1`.
+      settlement, so handlers take turns. The wait keeps the lease, and does not count towards `within`.
 
     With `RowLock`, the handler shares the transaction that locks the row. With `Lease`, the first block begins a
     transaction on a separate connection, and the lease is still renewed. If the handler's SQL ends the transaction, the
@@ -125,9 +130,10 @@ async def transaction(delivery: Delivery[Any] | Sequence[Delivery[Any]]) -> Asyn
 
     Raises:
         TypeError: `delivery` is neither a delivery nor a list of them.
-        ValueError: The delivery has neither a SQL queue nor an inbox, is one of a batch claimed with `RowLock` or
-            `AdvisoryLock`, or is from a SQLite subscription that allows other deliveries in flight.
-        RuntimeError: The handler does not run on trio.
+        ValueError: The delivery has neither a SQL queue nor an inbox, or is one of a batch that a server has claimed
+            with `RowLock` or `AdvisoryLock`. If the handler lets this error through, the runtime stops with
+            `HandlerFailed`, and gives the attempt back where the transport can.
+        RuntimeError: The handler does not run on trio. This stops the runtime in the same way.
         TransactionUsageError: The delivery is no longer in flight, or already has an open block. Also raised at the
             end of the block if an `insert` or a `record` on the connection was not awaited.
         OperationFailed: No connection could be opened, or a SQLite database stayed locked for 10 seconds. If the
@@ -142,6 +148,7 @@ async def transaction(delivery: Delivery[Any] | Sequence[Delivery[Any]]) -> Asyn
         "transaction(delivery)",
         "make the handler an async function that runs on trio, or write in a transaction of your own driver and call "
         "InboxTable.record(…) in it, so that the writes take effect once",
+        NotOnTrio,
     )
     since = moment()
     first, handle, current = await enter_block(delivery)
@@ -164,19 +171,19 @@ async def transaction(delivery: Delivery[Any] | Sequence[Delivery[Any]]) -> Asyn
         handle.owner.exit_block(current)
 
 
-def _require_trio(what: str, remedy: str) -> None:
+def _require_trio(what: str, remedy: str, kind: type[RuntimeError] = RuntimeError) -> None:
     """Raise `RuntimeError` if a transaction block is opened outside trio.
 
     `links.abc.require_trio` would advise a portal, which cannot hold a block open.
     """
     if not trio.lowlevel.in_trio_task():
-        raise RuntimeError(f"{what} requires trio, but was called outside a trio task; {remedy}")
+        raise kind(f"{what} requires trio, but was called outside a trio task; {remedy}")
 
 
 def _claim_of(argument: object) -> tuple[Delivery[Any], ClaimHandle, Sequence[ClaimHandle] | None]:
     """Check the argument of `transaction`. Return its first delivery, that delivery's handle, and the batch's handles.
 
-    The last is None for a single delivery, and in an inbox's transaction.
+    The last is None for a delivery that has a transaction of its own, and in an inbox's transaction.
     """
     kind = type(argument).__name__
     given = cast("Sequence[object]", argument) if isinstance(argument, list | tuple) else [argument]
@@ -188,12 +195,15 @@ def _claim_of(argument: object) -> tuple[Delivery[Any], ClaimHandle, Sequence[Cl
 
     first = deliveries[0]
     if (handle := transaction_handle(first)) is None:
-        raise ValueError(
+        raise NoTransaction(
             f"delivery {first.id} of {first.source!r} has no transaction: it did not come from a SQL queue "
             "table; wrap the handler with Inbox.tracked(…), or use broker.transaction(). In a test, pass a SqlBroker "
             "to app.testing(broker=…)"
         )
     is_single = given is not argument
+    # A second transaction of the same call could never get its turn.
+    if is_single and handle.owner.dialect.single_writer and batch_of(first):
+        is_single = False
     if is_single or isinstance(handle.owner, InboxTransaction):
         return first, handle, None
 
@@ -222,7 +232,8 @@ async def enter_block(argument: object) -> tuple[Delivery[Any], ClaimHandle, Tra
     begins = handle.transaction is None or not (handle.transaction.is_open or handle.transaction.entered)
     problems = PROBLEMS.get() if begins else None
     try:
-        current = await handle.owner.enter_block(delivery, batch)
+        with outside_time_limit() if begins and handle.owner.dialect.single_writer else nullcontext():
+            current = await handle.owner.enter_block(delivery, batch)
     except SessionError as error:
         if isinstance(error, WritesFailed) and error.__cause__ is not None:
             raise error.__cause__ from None

@@ -37,7 +37,7 @@ async def ship(delivery):
 
 
 tracked = inbox.tracked(ship, consumer="ship", id=lambda delivery: delivery.message)
-app.handle(SHIP, concurrency=1 if URL.scheme == "sqlite" else 2)(tracked)
+app.handle(SHIP, concurrency=2)(tracked)
 
 
 def url_of(name):

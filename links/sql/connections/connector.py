@@ -14,6 +14,7 @@ from links.sql.connections.executor import Executor
 from links.sql.connections.notifier import Consumers, Notifier
 from links.sql.connections.pool import Pool
 from links.sql.connections.runner import Runner, connect
+from links.sql.connections.turns import WriteTurns
 from links.sql.connections.watch import Watch
 from links.sql.model.session import Session
 from links.sql.model.timing import TIMING
@@ -55,6 +56,11 @@ class Connector(ABC):
     def watch(self) -> Watch:
         """The `Watch` that looks for dead connections to this database while the broker runs."""
         return Watch(self.name, end_sessions=self.end_sessions)
+
+    @cached_property
+    def turns(self) -> WriteTurns:
+        """The line in which the application's transactions wait, if the database has a single writer."""
+        return WriteTurns()
 
     @cached_property
     def pools(self) -> WeakSet[Pool]:

@@ -221,6 +221,11 @@ class Executor:
         return bool(self._scheduler.ready)
 
     @property
+    def unfinished(self) -> list[Submission[Any]]:
+        """The submissions that are running, or wait only for a connection."""
+        return [*(each for run in self._running for each in run.batch.operations), *self._scheduler.ready]
+
+    @property
     def is_reconnecting(self) -> bool:
         """Whether operations wait because there is no connection at all. The executor stops if that lasts."""
         return self._connecting and not self._pool

@@ -36,6 +36,7 @@ class Connections:
             for pool in self._pools
         ]
         self.queues, self.publishing = self._executors
+        dialect.turns.executors = self._executors
         self.notifier = dialect.notifier(self.publishing, consumers)
         self.count = len(self._executors) + self.notifier.required_connections
         """How many shared connections the broker needs."""

@@ -62,7 +62,8 @@ class TransactionPool:
     """Lends at most `size` connections at a time, in the order of the requests, but to nested ones first.
 
     A link's pool needs no size, because its deliveries are limited. Its commits need not be `durable` either, because
-    a message is acknowledged in the same commit as its writes.
+    a message is acknowledged in the same commit as its writes. On a single-writer database, all pools of a broker
+    together lend one connection at a time, whatever their sizes.
     """
 
     def __init__(self, dialect: Connector, size: float = math.inf, *, durable: bool = False) -> None:
@@ -86,7 +87,9 @@ class TransactionPool:
 
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
-            if len(self._borrowers) < self._size:
+            if self.dialect.single_writer:
+                await self.dialect.turns.wait(borrower)
+            elif len(self._borrowers) < self._size:
                 self._borrowers.add(borrower)
             else:
                 await self._wait_for_room(borrower)
@@ -112,6 +115,7 @@ class TransactionPool:
 
     def _leave(self, borrower: PooledTransaction) -> None:
         """Forget a transaction that has or awaits a connection, and admit the next one if there is room."""
+        self.dialect.turns.leave(borrower)
         self._borrowers.discard(borrower)
         self._waiting.pop(borrower, None)
         self._nested.pop(borrower, None)

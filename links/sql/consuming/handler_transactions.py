@@ -12,7 +12,7 @@ from functools import partial, wraps
 from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
 
 from links.abc import Received, Settlement, Verdict, log, log_fields
-from links.errors import LeaseLost, OperationFailed, RolledBack, TransactionUsageError
+from links.errors import LeaseLost, Misconfigured, OperationFailed, RolledBack, TransactionUsageError
 from links.sql.connections.connector import Connector
 from links.sql.connections.transaction_pool import PooledTransaction, TransactionPool, held, let_go
 from links.sql.connections.transactions import End, Finished, Transaction, moment
@@ -33,6 +33,10 @@ ROLLED_BACK: Final = "the handler's writes were rolled back"
 INCOMPLETE: Final = Finished(End.REFUSED, OperationFailed("the transaction cannot commit with all of its deliveries"))
 """The result of a transaction that was rolled back because not all of its deliveries could be acknowledged in it."""
 _BATCH: Final = ContextVar[Sequence[Delivery[Any]]]("batch", default=())
+
+
+class NoTransaction(ValueError, Misconfigured):
+    """A handler has asked for a transaction that its source can never give."""
 
 
 class ClaimHandle:
@@ -120,16 +124,6 @@ def reserve_block(current: Transaction, delivery: Delivery[Any]) -> None:
             "be nested; use that block's connection, or leave it first"
         )
     current.in_block = True
-
-
-def check_one_call(dialect: Connector, limit: int, size: int) -> None:
-    """Raise `ValueError` if a transaction for `size` deliveries would keep a link's others from being settled."""
-    if dialect.single_writer and limit > size and dialect.refusal is None:
-        raise ValueError(
-            f"transaction(…) locks the whole {dialect.title} database, so only one delivery, or one batch that shares "
-            f"transaction(batch), may be in flight, but this subscription allows {limit}; use concurrency=1 and a "
-            "queue without limit="
-        )
 
 
 # --- handler calls

@@ -17,23 +17,23 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
 from functools import cached_property, partial
 from itertools import count
 from typing import Any, Final, cast
 
 import trio
 
-from links.abc import Source, log, log_fields
+from links.abc import log, log_fields
 from links.base.cleanup import CleanupLimit
 from links.errors import LinkError, LinkRefused, OperationFailed, TransactionEnded
-from links.runtime import PROBLEMS, keep_open
+from links.runtime import PROBLEMS, keep_open, outside_time_limit
 from links.sql.broker import SqlBroker
 from links.sql.connections.transactions import End, Transaction
 from links.sql.consuming.handler_transactions import (
     ClaimHandle,
     Handler,
     InboxTransaction,
-    check_one_call,
     failure_for_handler,
     guarded,
     handle_of,
@@ -147,12 +147,6 @@ class Consumer:
     def _store(self) -> InboxStore:
         # A broker that follows Django's settings may learn its kind of database only when it opens.
         return InboxStore(self._database.dialect.catalog, self.table, self._consumer)
-
-    def review(self, source: Source[Any], limit: int, size: int) -> None:
-        """Raise `ValueError` if the inbox's transaction would lock out other deliveries from the same SQLite file."""
-        dialect = self._database.dialect
-        if isinstance(source.broker, SqlBroker) and dialect.names_same_tables(source.broker.database.dialect):
-            check_one_call(dialect, limit, size)
 
     async def check(self) -> None:
         """Validate the inbox table and this user's privileges. Raises `LinkRefused`."""
@@ -330,7 +324,8 @@ class Consumer:
 
         for checked in (False, True):
             try:
-                await current.begin(record)
+                with outside_time_limit() if current.dialect.single_writer else nullcontext():
+                    await current.begin(record)
             except StatementFailed as error:
                 if isinstance(error, Unstorable) or is_transient(error):
                     raise

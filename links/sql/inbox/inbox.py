@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial, wraps
 from typing import Any, TypeAlias, TypeVar, overload
 
-from links.abc import Source
 from links.base.replacing import redirected
 from links.runtime import resources_of, trio_function, with_resources
 from links.sql.arguments import check_handler, check_name
@@ -177,10 +176,6 @@ class _Tracker:
         if self._of_latest_test is None or self._of_latest_test.broker is not broker:
             self._of_latest_test = self._make(broker)
         return self._of_latest_test
-
-    def review(self, source: Source[Any], limit: int, size: int) -> None:
-        """Raise `ValueError` if the inbox cannot serve `limit` deliveries in flight, `size` in each call."""
-        self.consumer().review(source, limit, size)
 
     async def check(self) -> None:
         """Validate the inbox table, or raise `LinkRefused`. Cancellation: no effect."""

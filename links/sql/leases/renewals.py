@@ -1,4 +1,8 @@
-"""Renew the leases of a lease link. Rows that are locked, or wait for a lock, are tried again in the background."""
+"""Renew the leases of a lease link. Rows that are locked, or wait for a lock, are tried again in the background.
+
+While one of the broker's own transactions has locked a single-writer database, no lease can be renewed, but no row can
+be claimed either. The leases then count as renewed, and the write waits to run before the next transaction begins.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +49,7 @@ class LeaseRenewals:
         self._rows = rows
         self._aside = aside
         self._transactions = transactions
+        self._turns = transactions.dialect.turns
         self._releases = releases
         self._lost_claims = lost_claims
         self._row_waited = store.queue.row_may_have_waited
@@ -90,20 +95,16 @@ class LeaseRenewals:
 
     async def _extend(self, held: Sequence[Received[Any]]) -> Deliveries:
         """Renew the leases that are not being settled or renewed, and return the deliveries whose leases are lost."""
-        executor = self._submissions.executor
         doing = f"lease extension for {self._store.queue.spec.subscription!r}"
-        deliveries: Deliveries = []
-        for received in held:
-            row = row_of(received)
-            busy = row.state is State.SETTLING or row.renewing
-            if not busy and self._transactions.needs_extension(received):
-                deliveries.append(received)
-        if not deliveries or self._closed:
+        deliveries = self._renewable(held)
+        if not deliveries:
+            self._protect(held)
             await trio.lowlevel.checkpoint()
             return []
 
         submission = self._new_submission(deliveries, [*filter(self._transactions.is_open, deliveries)])
-        await executor.execute(submission)
+        if not await self._execute(submission, held):
+            return []
         if submission.error is not None:
             raise OperationFailed(f"{doing}: {submission.error}") from submission.error.__cause__
 
@@ -112,6 +113,44 @@ class LeaseRenewals:
         if len(failures) == len(deliveries) and not (lost or any(map(self._row_waited, failures.values()))):
             raise caused_by(OperationFailed(f"{doing}: {failures[deliveries[0]]}"), failures[deliveries[0]])
         return lost
+
+    def _renewable(self, held: Iterable[Received[Any]]) -> Deliveries:
+        """Return the deliveries for which a renewal may start now.
+
+        One whose transaction has the turn is left out: its settlement would wait for a renewal that waits for its lock.
+        """
+        if self._closed:
+            return []
+        idle = (each for each in held if row_of(each).state is not State.SETTLING and not row_of(each).renewing)
+        return [each for each in idle if not self._transactions.has_turn(each)]
+
+    def _protect(self, held: Sequence[Received[Any]]) -> bool:
+        """If the broker has locked the whole database, count these leases as renewed, and return True."""
+        if self._turns.is_locked:
+            self._rows.protected(held)
+        return self._turns.is_locked
+
+    async def _execute(self, submission: Submission[Extend], held: Sequence[Received[Any]]) -> bool:
+        """Run a renewal. Returns False, and lets it go on in the background, once the broker's lock protects `held`.
+
+        Cancellation: it is withdrawn, or continues in the background.
+        """
+        executor = self._submissions.executor
+        if not self._transactions.dialect.single_writer:
+            await executor.execute(submission)
+            return True
+        executor.submit(submission)
+        try:
+            while True:
+                with trio.move_on_after(self._pause):
+                    await trio.lowlevel.checkpoint()
+                    if self._protect(held):
+                        return False
+                    await submission.done.wait()
+                    return True
+        except trio.Cancelled:
+            executor.withdraw(submission)
+            raise
 
     def due(self, deliveries: Iterable[Received[Any]]) -> Deliveries:
         """Return the held deliveries that have used a third of their lease, and are not being renewed."""
@@ -155,3 +194,7 @@ class LeaseRenewals:
         self._releases.release([each for each in extend.tokens if each in rows.releasing])
         if failed:
             self._start_repeating()
+        if submission.late and self._turns.is_locked:  # The stored leases may have expired, so one must stay queued.
+            waiting = self._renewable(each for each in extend.tokens if each in rows)
+            if waiting:
+                self._submissions.executor.submit(self._new_submission(waiting, []))

@@ -108,9 +108,11 @@ class LeasedRows:
         """Note that the handler of these rows has a transaction."""
         self.with_transactions.update(deliveries)
 
-    def protected(self, received: Received[Any]) -> None:
-        """Give a row a full lease without a write, because its handler has locked the whole database."""
-        received.expires = trio.current_time() + self._duration
+    def protected(self, deliveries: Iterable[Received[Any]]) -> None:
+        """Give the held rows a full lease without a write, because this broker has locked the whole database."""
+        for received in deliveries:
+            if received in self:
+                received.expires = trio.current_time() + self._duration
 
     def move(self, deliveries: Iterable[Received[Any]], to: State) -> None:
         """Give rows a new state, except those that cannot reach it any more because the news comes too late."""

@@ -21,7 +21,6 @@ from links.sql.consuming.handler_transactions import (
     acks_with_writes,
     attach,
     batch_of,
-    check_one_call,
     handle_of,
     not_in_flight,
     reserve_block,
@@ -95,8 +94,6 @@ class LeaseTransactions:
             raise not_in_flight(delivery)
         reserve_block(current, delivery)
         try:
-            if self.dialect.single_writer:  # the settlement would wait for an extension that waits for our lock
-                await self._rows.until_renewed(self._active[current].deliveries)
             if not await self._enter(current) or current not in self._active:
                 raise not_in_flight(delivery)
         except BaseException:
@@ -136,7 +133,6 @@ class LeaseTransactions:
 
     def _new_transaction(self, delivery: Delivery[Any], batch: Sequence[ClaimHandle] | None) -> Transaction:
         members = [self._held(delivery, each) for each in batch or [handle_of(delivery)]]
-        check_one_call(self.dialect, self._context.limit, self._context.size if batch else 1)
         if batch is None and batch_of(delivery) and self._context.first_warning("a transaction per delivery"):
             name = self._context.spec.subscription
             log.warning(
@@ -175,12 +171,10 @@ class LeaseTransactions:
         current: Transaction | None = handle_of(received.delivery).transaction
         return current if current in self._active else None
 
-    def needs_extension(self, received: Received[Any]) -> bool:
-        """Return False if the handler's transaction locks the database, so that nobody else can claim the row."""
-        current = self._transaction_of(received) if self.dialect.single_writer else None
-        if current is not None and current.is_open:
-            self._rows.protected(received)
-        return current is None
+    def has_turn(self, received: Received[Any]) -> bool:
+        """Return whether a delivery's transaction has locked a single-writer database, or is about to."""
+        current = self.dialect.turns.current
+        return current is not None and current is handle_of(received.delivery).transaction
 
     def is_open(self, received: Received[Any]) -> bool:
         """Return whether a delivery's handler has begun a transaction that has not ended."""

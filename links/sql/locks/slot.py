@@ -47,8 +47,8 @@ from links.sql.consuming.claims import ClaimRequest, ClaimResult
 from links.sql.consuming.handler_transactions import (
     INCOMPLETE,
     ClaimHandle,
+    NoTransaction,
     attach,
-    check_one_call,
     handle_of,
     not_in_flight,
     reserve_block,
@@ -308,11 +308,10 @@ class Slot:
     async def _new_transaction(self, delivery: Delivery[Any], batch: Sequence[ClaimHandle] | None) -> Transaction:
         """Wait until the connection is free, and return a new transaction for a delivery or its whole batch."""
         if batch is None and self._link.size > 1:
-            raise ValueError(
+            raise NoTransaction(
                 f"{delivery.source!r}: transaction(delivery) is not available in a batch handler with RowLock or "
                 "AdvisoryLock, because the rows of a batch share one transaction; use transaction(batch)"
             )
-        check_one_call(self.dialect, self._link.context.limit, self._link.size)
 
         handle: ClaimHandle = handle_of(delivery)
         handles = batch or [handle]

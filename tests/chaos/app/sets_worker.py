@@ -126,8 +126,7 @@ async def main(arguments):
 
     app = App(SqlBroker(arguments["url"]), observers=[lambda event: handlers.observe(event)])  # noqa: PLW0108
     handlers = Handlers(app, journal, folder, "?" if on_sqlite else "%s")
-    concurrency = 1 if on_sqlite else CONCURRENCY  # SQLite allows a job only one handler transaction at a time.
-    handle = partial(app.handle, concurrency=concurrency, on_error=BACKOFF)
+    handle = partial(app.handle, concurrency=CONCURRENCY, on_error=BACKOFF)
     handle(PART)(handlers.member)
     if arguments["closes"]:
         handle(INNER)(handlers.close)

@@ -77,7 +77,7 @@ class Run:
             backend.tables.broker(1.0).queue(backend.table(), claim=backend.claim),
             self.handle,
             policy=Policy(max_attempts=2, dead_letter="dead"),
-            concurrency=1 if writes and backend.sqlite else 2,
+            concurrency=2,
         )
         self.runtime = Runtime(subscription, observers=[self.observe], close_timeout=30.0)
 

@@ -11,7 +11,7 @@ import pytest
 import trio
 from prometheus_client import CollectorRegistry
 
-from actors import BatchSubscription, Subscription, open_runtime
+from actors import Subscription, open_runtime
 from actors.events import DuplicateSkipped, HandlerRaised
 from actors.monitoring.metrics import Metrics
 from actors.testing import make_delivery
@@ -170,10 +170,6 @@ async def test_wrong_uses_are_refused(shop: Shop) -> None:
         Inbox(InboxTable.standard("seen"), shop.memory)
     with pytest.raises(ValueError, match=r"isolation must be one of 'read uncommitted', .* on SQLite, not 'snapshot'"):
         Inbox(InboxTable.standard("seen"), shop.backend.broker(), isolation="snapshot")
-    with pytest.raises(ValueError, match="may be in flight, but this subscription allows 4"):
-        BatchSubscription(shop.backend.queue(), shop.tracked(), size=2, concurrency=2)
-    with pytest.raises(ValueError, match="may be in flight, but this subscription allows 2"):
-        Subscription(shop.backend.queue(), shop.tracked(), concurrency=2)
     with pytest.raises(ValueError, match="already has an inbox"):
         shop.tracked(shop.tracked())
     for consumer in ("", None, "x" * 256, "\0"):

@@ -225,7 +225,7 @@ async def test_cancelling_ends_members_that_multiply_in_their_transactions(site)
             await insert(connection, OTHER, 0, member_of=inner)
             await insert(connection, INNER, "", after=inner, member_of=delivery.member_of)
 
-    concurrency = site.backend.choose(sqlite=1, postgres=3, mysql=3)
+    concurrency = 3
     app.handle(PART, concurrency=concurrency)(multiply)
     app.handle(OTHER, concurrency=concurrency)(multiply)
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from actors import BatchSubscription, Subscription, open_runtime
+from actors import BatchSubscription, HandlerFailed, Subscription, open_runtime
 from links.errors import (
     LeaseLost,
     TransactionUsageError,
@@ -29,7 +29,7 @@ from tests.support.sql_variants import (
     serving,
     settle,
 )
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.slow
 
@@ -389,18 +389,17 @@ async def test_a_local_setting_lasts_until_the_commit_and_no_longer(backend: Bac
     assert [row["who"] or None for row in backend.rows("audit")] == ["billing", None]
 
 
-@backends("row lock", "advisory", "sqlite")
-async def test_a_batch_that_shares_a_connection_has_no_transaction_per_delivery(backend: Backend) -> None:
-    refusals: list[pytest.ExceptionInfo[ValueError]] = []
-    shared = "'jobs': .*the rows of a batch share one transaction.* use transaction.batch"
-
+@backends("row lock", "postgres advisory", "mariadb advisory")
+async def test_a_batch_that_shares_a_connection_stops_at_a_transaction_per_delivery(backend: Backend) -> None:
     async def handler(batch: Sequence[Delivery[bytes]]) -> None:
-        with pytest.raises(ValueError, match="this subscription allows 2" if backend.leased else shared) as caught:
-            await write(backend, batch[0])
-        refusals.append(caught)
+        await write(backend, batch[0])
 
     backend.add(b"b")
-    async with open_runtime(BatchSubscription(backend.queue(), handler, size=2)) as runtime:
-        await until(lambda: runtime.ledger("jobs").acked == 2)
-    assert refusals
+    policy = Policy(max_attempts=1, dead_letter="dead")
+    with pytest.RaisesGroup(
+        pytest.RaisesExc(HandlerFailed, check=lambda error: isinstance(error.__cause__, ValueError))
+    ):
+        async with open_runtime(BatchSubscription(backend.queue(), handler, size=2, policy=policy)):
+            await trio.sleep(PATIENCE)
+    await until(lambda: [row["attempt"] for row in backend.rows()] == [1, 1])
     assert notes(backend) == []

@@ -175,24 +175,6 @@ async def test_a_rejected_ack_unlocks_the_file(virtual_clock: VirtualClock, data
 # --- one at a time
 
 
-@pytest.mark.parametrize(("concurrency", "limit"), [(2, None), (1, 2)])
-async def test_a_transaction_requires_a_single_delivery_in_flight(
-    database: Database, concurrency: int, limit: int | None
-) -> None:
-    errors: list[Exception] = []
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        try:
-            await write(delivery)
-        except ValueError as error:
-            errors.append(error)
-
-    queue = database.queue(limit=limit)
-    async with open_runtime(Subscription(queue, handler, concurrency=concurrency)) as runtime:
-        await until(lambda: runtime.ledger("jobs").acked)
-    assert "this subscription allows 2; use concurrency=1" in str(errors[0])
-
-
 async def test_each_transaction_gets_a_fresh_connection(database: Database) -> None:
     database.add(b"b", b"c")
     found: list[Any] = []
