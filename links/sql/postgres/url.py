@@ -23,6 +23,7 @@ from links.sql.connections.credentials import (
     split_socket,
 )
 from links.sql.postgres.ddl import DDL
+from links.sql.postgres.services import session_defaults
 
 URL_FORM: Final = "'postgresql://user:password@host:5432/database'"
 _CREDENTIALS: Final = re.compile(r"\A[^@/]*@")
@@ -59,9 +60,8 @@ class PostgresUrl:
     def conninfo(self) -> str:
         """The connection string, including the password. Blocks if that has to be fetched."""
         fetched = {"password": self.fetch_password()} if self.fetch_password else {}
-        return make_conninfo(
-            "", **{"application_name": "trio-settlement", **self.parameters, **fetched, "client_encoding": "UTF8"}
-        )
+        defaults = {"application_name": "trio-settlement", **session_defaults(self.parameters)}
+        return make_conninfo("", **{**defaults, **self.parameters, **fetched, "client_encoding": "UTF8"})
 
 
 def parse(url: str) -> PostgresUrl:

@@ -96,7 +96,7 @@ async def test_a_replica_is_promoted(variant: str, report_measurement: Callable[
                 await new.alter("SELECT pg_promote()")
 
             hosts = ",".join(f"127.0.0.1:{urlsplit(each.url).port}" for each in (primary, replica))
-            url = f"postgresql://postgres@{hosts}/postgres?target_session_attrs=read-write"
+            url = f"postgresql://postgres@{hosts}/postgres"
             report_measurement(await check_failover(url, new, fail_over))
 
 
