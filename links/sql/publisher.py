@@ -13,10 +13,11 @@ from functools import partial
 from typing import Any
 
 from links.abc import Broker, Publisher
-from links.errors import LinkBroken, LinkRefused, OperationFailed, PublishNotAccepted
+from links.errors import LinkBroken, LinkError, LinkRefused, OperationFailed, PublishNotAccepted, Unavailable
 from links.runtime import keep_open, trio_function
 from links.sql.connections.submissions import Submission
 from links.sql.consuming.handler_transactions import ClaimHandle, handle_of
+from links.sql.consuming.salts import SALT_HEADER
 from links.sql.database import Database
 from links.sql.model.codec import name_of
 from links.sql.model.ddl import set_listing_of
@@ -300,8 +301,33 @@ def check_inserted(submission: Submission[Insert], subject: str) -> None:
     ) from submission.error.__cause__
 
 
-def _stable_id(delivery: Delivery[Any], header: str) -> bytes:
-    """Return the id that all forwarded copies of a row share: the row's id, and a hash of its queue and content.
+class _NotSalted(OperationFailed, Unavailable):
+    """A row was not forwarded, because the database could not store its salt for now."""
+
+
+async def _salted_headers(delivery: Delivery[Any], handle: ClaimHandle) -> Mapping[str, bytes]:
+    """Return a row's headers, after adding a salt to the row if this is its first forward.
+
+    A row that has been delivered before keeps the id that it may already have been forwarded with. Cancellation: the
+    salt may have been stored.
+    """
+    headers = delivery.headers
+    is_new = delivery.attempt == 1 and _ADDED_BY_REPLAYS.isdisjoint(headers)
+    if SALT_HEADER in headers or not is_new:
+        return headers
+    if handle.salt is None:
+        store = handle.owner.store_salt
+        try:
+            # The handler's transaction may have locked the row, and commits only after the forward.
+            salt = None if store is None or handle.transaction is not None else await store(handle.row_id)
+        except LinkError as error:
+            raise _NotSalted(f"delivery {delivery.id} was not forwarded: {error}") from error.__cause__
+        handle.salt = salt or b""
+    return {**headers, SALT_HEADER: handle.salt} if handle.salt else headers
+
+
+async def _stable_id(delivery: Delivery[Any], header: str) -> bytes:
+    """Return the id that all forwarded copies of a row share: the row's id, and a hash of its queue, content and salt.
 
     The hash is needed because every table counts from 1, and some reuse ids. Consumers store the result: do not change
     how it is computed.
@@ -313,7 +339,8 @@ def _stable_id(delivery: Delivery[Any], header: str) -> bytes:
             "it has no stable id and was not forwarded; give it that header, or remove id_header"
         )
     table = handle.owner.table
-    headers = sorted(each for each in delivery.headers.items() if each[0] not in _ADDED_BY_REPLAYS)
+    salted = await _salted_headers(delivery, handle)
+    headers = sorted(each for each in salted.items() if each[0] not in _ADDED_BY_REPLAYS)
     parts = [table.name, delivery.source, delivery.key, [(name, value.hex()) for name, value in headers]]
     payload = delivery.body if table.payload else b""  # a whole row changes with every claim
     return f"{delivery.id}-".encode(errors="backslashreplace") + _digest(parts, payload)
@@ -332,7 +359,7 @@ def _content(delivery: Delivery[Any]) -> bytes:
     return _digest(delivery.key or "", body)
 
 
-def _id_headers(delivery: Delivery[Any], header: str | None, publisher: Publisher) -> dict[str, bytes]:
+async def _id_headers(delivery: Delivery[Any], header: str | None, publisher: Publisher) -> dict[str, bytes]:
     """Return the id headers and origin headers that `forward` sets on a message.
 
     A row gets a new id if it has none, or has one that was made for another row. For example, `forward` makes an id for
@@ -372,7 +399,7 @@ def _id_headers(delivery: Delivery[Any], header: str | None, publisher: Publishe
         return changes
     if header not in inherited and (given := headers.get(header)):
         return {**changes, header: given}
-    new_id = _stable_id(delivery, header)
+    new_id = await _stable_id(delivery, header)
     origin = b" ".join([_digest(None, new_id), queue, content, there])
     return {**changes, header: new_id, _ORIGIN + header: origin}
 
@@ -393,12 +420,17 @@ def forward(publisher: Publisher, *, id_header: str | None = None) -> Callable[[
     Delivery is at least once: a crash, cancellation or lost connection between the confirmation and the settlement
     causes a duplicate. With `concurrency=1`, messages keep their order unless they are retried.
 
+    Before it makes an id in a row's first attempt, the handler commits a random header, `x-forward-salt`, to the row.
+    It cannot do that without a writable `headers` column, under `RowLock`, with a custom claim or fetch, or after the
+    handler has begun a transaction. Equal rows of two databases then get the same id, unless you give them your own.
+
     Args:
         publisher: The destination. From the first message on, the runtime keeps its broker connected.
         id_header: The name of a header to set to an id that all copies of a row share, for the consumer's `Inbox`. It
-            consists of the row's id and a digest of its queue's name and its content. A message that already has this
-            header keeps it, unless it is a follow-up: a new row with the id that `forward` made for another. The header
-            `x-origin-of-<id_header>` is added to tell these apart. A message from another transport must have the id.
+            consists of the row's id and a digest of its queue's name, its content and its random header. A message that
+            already has this header keeps it, unless it is a follow-up: a new row with the id that `forward` made for
+            another. The header `x-origin-of-<id_header>` is added to tell these apart. A message from another transport
+            must have the id.
 
     Returns:
         A handler for a `Subscription`.
@@ -427,8 +459,9 @@ def forward(publisher: Publisher, *, id_header: str | None = None) -> Callable[[
         if isinstance(broker, Broker):
             keep_open(broker)
         headers = delivery.headers
-        if ids := _id_headers(delivery, id_header, publisher):
+        if (ids := await _id_headers(delivery, id_header, publisher)) or SALT_HEADER in headers:
             headers = {**publishable(headers), **ids}
+            headers.pop(SALT_HEADER, None)  # Another row must not inherit it.
         await publisher.send(OutgoingMessage(delivery.body, headers, delivery.key, durable=True))
         return Ack()
 

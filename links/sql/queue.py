@@ -18,12 +18,13 @@ from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFai
 from links.runtime import CHECKING
 from links.sql.connections.shared import Connections
 from links.sql.connections.submissions import Submission
-from links.sql.connections.transaction_pool import TransactionPool
+from links.sql.connections.transaction_pool import TransactionPool, self_deadlock
 from links.sql.consuming.custom import check_custom
 from links.sql.consuming.handler_transactions import guarded, handle_of
 from links.sql.consuming.link import LinkContext
 from links.sql.consuming.outages import Losses, held_for_a_pause, uncounted
 from links.sql.consuming.polling import AUTOMATIC, PollSchedule
+from links.sql.consuming.salts import can_store_salts, store_salt
 from links.sql.database import Database
 from links.sql.dialect import Dialect, Store
 from links.sql.leases.link import LeaseLink
@@ -458,6 +459,13 @@ class SqlQueue(Source[R]):
         for line in warnings:
             queue.warn("%s: %s", spec, line)
 
+    async def _store_salt(self, queue: PreparedQueue[Any], row_id: Any) -> bytes | None:
+        """Give a claimed row a salt if that is possible, and return it. Cancellation: it may have been stored."""
+        if not can_store_salts(queue) or self_deadlock(self._database.dialect):
+            return None
+        doing = f"adding a header to a row of table {self.table.name!r}"
+        return await self._database.call(partial(store_salt, queue, row_id), doing, table=self.table.name)
+
     async def _join_sets(self, spec: QueueSpec, *, checking: bool) -> None:
         """Check the tables of job sets, or raise `LinkRefused`. List this one, so that publishers need not."""
         try:
@@ -527,7 +535,8 @@ class SqlQueue(Source[R]):
         reader = RowReader(self.table, self.name, policy)
         closing_in = as_seconds(close_timeout)
         warn = self._first_warning
-        context = LinkContext(store, connections, schedule, database.wake, reader, closing_in, limit, size, warn)
+        salt = partial(self._store_salt, store.queue)
+        context = LinkContext(store, connections, schedule, database.wake, reader, closing_in, limit, size, warn, salt)
 
         async with AsyncExitStack() as stack:
             consumer = stack.enter_context(database.attached(store, schedule))

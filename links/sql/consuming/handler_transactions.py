@@ -16,6 +16,7 @@ from links.errors import LeaseLost, Misconfigured, OperationFailed, RolledBack, 
 from links.sql.connections.connector import Connector
 from links.sql.connections.transaction_pool import PooledTransaction, TransactionPool, held, let_go
 from links.sql.connections.transactions import End, Finished, Transaction, moment
+from links.sql.consuming.salts import StoreSalt
 from links.sql.consuming.set_aside import SetAside, Step
 from links.sql.consuming.settle_deadline import SettleDeadline
 from links.sql.consuming.verdicts import lock_lost, transaction_ended, unconfirmed
@@ -56,6 +57,8 @@ class ClaimHandle:
     """Whether the database has failed the handler's transaction, so that a retry uses no attempt."""
     handled = False
     """Whether the delivery has an outcome that waits for its settlement, so that later writes could not commit."""
+    salt: bytes | None = None
+    """The salt that `forward` has stored in the row, or empty if the row gets none. None until that is decided."""
 
     def __init__(self, owner: TransactionOwner, row_id: Any = None) -> None:
         self.owner = owner
@@ -78,6 +81,11 @@ class TransactionOwner(Protocol):
     @property
     def isolation(self) -> str | None:
         """The isolation level of the handlers' transactions, or None for read committed."""
+        ...
+
+    @property
+    def store_salt(self) -> StoreSalt | None:
+        """The function that gives a delivery's row a salt, outside the handler's transaction, if there is one."""
         ...
 
     async def enter_block(self, delivery: Delivery[Any], batch: Sequence[ClaimHandle] | None) -> Transaction:
@@ -227,6 +235,8 @@ def _identity(delivery: Delivery[Any]) -> tuple[str, str, int]:
 
 class InboxTransaction(PooledTransaction):
     """The transaction that an inbox has begun for a delivery or a batch. It is its own `TransactionOwner`."""
+
+    store_salt = None
 
     def __init__(
         self, pool: TransactionPool, isolation: str | None, table: Table[Any], deliveries: Sequence[Delivery[Any]]

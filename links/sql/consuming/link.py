@@ -17,6 +17,7 @@ from links.sql.consuming.claims import ClaimRequest, ClaimResult
 from links.sql.consuming.handler_transactions import attach, handle_of
 from links.sql.consuming.locked_head import LockedHead
 from links.sql.consuming.polling import PollSchedule
+from links.sql.consuming.salts import StoreSalt
 from links.sql.consuming.set_aside import SetAside
 from links.sql.consuming.store import QueueStore
 from links.sql.model.codec import RowReader, UnreadableHeaders
@@ -48,6 +49,7 @@ class LinkContext(NamedTuple):
     """The most deliveries of one handler call."""
     first_warning: Callable[[str], bool] = bool
     """Returns whether the queue has not warned of a subject yet, on this link or an earlier one."""
+    store_salt: StoreSalt | None = None
 
     @property
     def spec(self) -> QueueSpec:

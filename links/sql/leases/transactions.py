@@ -73,6 +73,7 @@ class LeaseTransactions:
     ) -> None:
         self.dialect = context.connections.dialect
         self.table = store.queue.table
+        self.store_salt = context.store_salt
         self._context = context
         self._store = store
         self._rows = rows

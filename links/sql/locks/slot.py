@@ -55,6 +55,7 @@ from links.sql.consuming.handler_transactions import (
     verdict_for,
 )
 from links.sql.consuming.link import LinkContext
+from links.sql.consuming.salts import StoreSalt
 from links.sql.consuming.set_aside import SetAside
 from links.sql.consuming.verdicts import RESULT_UNKNOWN, lock_lost
 from links.sql.locks.holder import LockHolder
@@ -278,6 +279,10 @@ class Slot:
     @property
     def table(self) -> Table[Any]:
         return self._link.context.spec.table
+
+    @property
+    def store_salt(self) -> StoreSalt | None:
+        return self._link.context.store_salt
 
     @property
     def isolation(self) -> str | None:

@@ -119,7 +119,7 @@ async def test_a_program_may_open_the_destination_after_the_first_message(open_b
     assert not destination.is_open
 
 
-ID = "event-id"
+ID, SALT = "event-id", "x-forward-salt"
 FIRST, SECOND = Table.standard("first"), Table.standard("second")
 ROWS = attrs.evolve(Table.standard("in_rows"), payload=None)
 
@@ -228,8 +228,8 @@ async def test_a_follow_up_keeps_its_id_when_it_is_replayed(broker: SqlBroker) -
 @pytest.mark.sqlite
 async def test_a_failure_record_does_not_change_an_id(broker: SqlBroker) -> None:
     record = FailureRecord("E", "", 1, "first", datetime.now(UTC), "main.first", host="web", pid=7)
-    plain = await relayed(broker, FIRST, [OutgoingMessage(b"order")])
-    recorded = await relayed(broker, FIRST, [OutgoingMessage(b"order", record.headers)])
+    plain = await relayed(broker, FIRST, [OutgoingMessage(b"order", {SALT: b"1"})])
+    recorded = await relayed(broker, FIRST, [OutgoingMessage(b"order", {SALT: b"1", **record.headers})])
     (plain_id,) = ids_of(plain)
     (recorded_id,) = ids_of(recorded)
     assert plain_id.partition(b"-")[2] == recorded_id.partition(b"-")[2]  # the hash after the row's id
