@@ -184,8 +184,7 @@ def test_the_chain_on_sqlite(tmp_path, monkeypatch):
         def sql(statement, *values):
             return connection.execute(statement.replace("%s", "?"), values).fetchall()
 
-        code = edited(EXPORTS, "concurrency=8", "concurrency=1")
-        check_a_long_export(tmp_path, sql, code, WRITE_PAGE[EXPORTS], SLICES.replace("%s", "?"))
+        check_a_long_export(tmp_path, sql, EXPORTS, WRITE_PAGE[EXPORTS], SLICES.replace("%s", "?"))
 
 
 @pytest.mark.costly
