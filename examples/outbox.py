@@ -5,7 +5,7 @@ after one of the commits, before that message is sent. When it restarts, it repu
 has processed yet.
 
 A warehouse then creates a shipment for each message. A duplicate message is acknowledged without calling the handler,
-because its record is already marked as processed. At the end, a query checks that every sale has exactly one shipment.
+because the warehouse has already marked its record. At the end, a query checks that every sale has one shipment.
 
 Delivery is still at least once: if the warehouse crashed between a shipment and marking its record, it would handle
 that message again.
@@ -103,7 +103,9 @@ async def warehouse(path: Path, url: str) -> int:
             return count
 
     policy = Policy(on_error=FailFast(), on_undecodable=FailFast())  # on any failure, stop and keep the message
-    service = Subscription(amqp.queue("orders"), outbox.tracked(ship), name="warehouse", policy=policy)
+    service = Subscription(
+        amqp.queue("orders"), outbox.tracked(ship, consumer="warehouse"), name="warehouse", policy=policy
+    )
     async with connected(outbox.broker), open_runtime(service) as runtime:
         with trio.move_on_after(TIMEOUT):
             await runtime.wait_until(lambda: count_unprocessed() == 0)  # a record is marked before its Ack

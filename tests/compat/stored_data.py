@@ -124,7 +124,7 @@ def standard_queues() -> dict[str, Table[bytes]]:
 
 
 def consumers(outbox: Outbox, memory: MemoryBroker, handler) -> list[Subscription]:
-    """Return a consumer with a given name, and one whose receipt is derived from its handler's."""
+    """Return a consumer with a given name, and one without, whose receipt early releases derive from its handler's."""
 
     async def ship(delivery):
         await handler(delivery)

@@ -226,15 +226,12 @@ def test_the_other_version_replays_a_dead_letter_of_a_standard_table(
 
 @each_order
 @on_sqlite
-@pytest.mark.parametrize("consumer", [None, "billing"])
-def test_a_receipt_stops_a_duplicate_in_the_other_version(
-    consumer: str | None, backend: Backend, workers: list[WorkerProcess]
-) -> None:
+def test_a_receipt_stops_a_duplicate_in_the_other_version(backend: Backend, workers: list[WorkerProcess]) -> None:
     first, second = workers
     outbox = {"url": RecordTables(url_of(backend)).create().url, "table": RECORDS.roles}
-    headers = first.track(**outbox, consumer=consumer)
+    headers = first.track(**outbox, consumer="billing")
     assert headers is not None
-    assert second.track(**outbox, consumer=consumer, headers=headers) is None
+    assert second.track(**outbox, consumer="billing", headers=headers) is None
     assert second.track(**outbox, consumer="audit", headers=headers) == headers
 
 

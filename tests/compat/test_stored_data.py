@@ -200,7 +200,7 @@ async def test_only_the_consumer_with_a_receipt_skips_a_message(broker: SqlBroke
         for name, key in (("invoices", b"1"), ("orders", b"2"), ("audit", b"2")):
             await memory.publisher(name).publish(BINARY, {**HEADERS, OUTBOX_ID: key}, key="k")
             await memory.until_empty(name)
-    assert handled == ["audit"]
+    assert handled == ["orders", "audit"]  # The consumer of "orders" has no name.
 
 
 @since_format(2)

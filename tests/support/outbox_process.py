@@ -96,7 +96,7 @@ class Service:
         return key
 
     async def consume(self, outbox: Outbox, carrier: SqlBroker) -> None:
-        tracked = outbox.tracked(self.handle)
+        tracked = outbox.tracked(self.handle, consumer="shop")
 
         async def handled(delivery: Delivery[bytes]) -> Outcome | None:
             self.crash_point()

@@ -44,6 +44,8 @@ _PAGE: Final = 100
 """How many records are read at a time."""
 _NO_RECORD: Final = b"-"
 """The fingerprint of a record that was deleted before its message was sent. It matches nothing."""
+_MAX_INTERVAL: Final = 3600.0
+"""The default of `max_interval`, in seconds."""
 _PAUSE: Final = 0.1
 """Seconds between attempts to take the outbox mutex."""
 
@@ -65,8 +67,8 @@ class Outbox:
         min_age: How long to wait after a record was written or last republished before republishing it, as non-negative
             seconds or a `timedelta`. Choose more than the usual processing time, or messages that are still in flight
             will be duplicated.
-        max_interval: If given, the wait doubles each time a record is republished, from `min_age` up to this duration.
-            A consumer that is away then finds few copies of each message.
+        max_interval: The wait doubles each time a record is republished, from `min_age` up to this duration, so that a
+            consumer that is away finds few copies of each message. Defaults to an hour, or `min_age` if that is longer.
         header: The name of the header that carries the record's id.
 
     Raises:
@@ -93,7 +95,7 @@ class Outbox:
         self.broker = broker
         self.header = header
         self.min_age = seconds("min_age", min_age)
-        longest = self.min_age if max_interval is None else seconds("max_interval", max_interval)
+        longest = max(self.min_age, _MAX_INTERVAL) if max_interval is None else seconds("max_interval", max_interval)
         if longest < self.min_age:
             raise ValueError(f"max_interval must be at least min_age ({self.min_age:g} s), not {longest:g} s")
         self._backoff = RepublishBackoff(self.min_age, longest)
@@ -467,13 +469,14 @@ class Outbox:
         name: str | None = None,
         consumer: str | None = None,
     ) -> Callable[[Delivery[T]], Awaitable[Outcome | None]]:
-        """Wrap a handler so that it marks outbox records as processed and skips duplicates.
+        """Wrap a handler so that it marks outbox records as processed and, given a `consumer`, skips duplicates.
 
         This works with any transport, but not with batch handlers.
 
-        A message is acknowledged without calling the handler only if this consumer has already acknowledged its record.
-        If the lookup fails, the handler is not called and the outcome is `Retry`. A message without a matching record
-        is handled as if there were no outbox. Copies of one message wait for each other.
+        A message is acknowledged without calling the handler only if a consumer of the same name has already
+        acknowledged its record. That consumer's copies of one message wait for each other. If the lookup fails, the
+        handler is not called and the outcome is `Retry`. A message without a matching record is handled as if there
+        were no outbox.
 
         `Ack`, `Drop` and None mark the record before the settlement or, if the handler used `transaction`, after the
         settlement has committed. A failure to mark it is logged and does not change the outcome. `Retry` and
@@ -483,9 +486,9 @@ class Outbox:
         Args:
             handler: An async function that takes a delivery and returns an outcome.
             name: The name of the records. Defaults to the name of the delivery's source, if that is registered.
-            consumer: A name shared by all handlers, in any process, of which only one needs to handle each message. The
-                default combines the source's name, the handler's qualified name and, on an AMQP topic or raw address,
-                the link.
+            consumer: A name shared by all handlers, in any process, of which only one needs to handle each message.
+                Without it, every copy is handled. If outboxes on two database servers send to one queue, give each its
+                own `header`, or an identical message of the other outbox can be skipped.
 
         Returns:
             A handler for a `Subscription`.

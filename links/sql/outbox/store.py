@@ -171,9 +171,9 @@ def _digest(*parts: bytes | str) -> bytes:
     return digest.hexdigest()[:16].encode()
 
 
-def receipt_for(*consumer: str) -> bytes:
-    """Return a consumer's receipt: the hash of its names, which it adds to the records that it acknowledges."""
-    return _digest(*consumer)
+def receipt_for(consumer: str) -> bytes:
+    """Return a consumer's receipt: the hash of its name, which it adds to the records that it acknowledges."""
+    return _digest(consumer)
 
 
 class RecordContent:

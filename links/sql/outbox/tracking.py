@@ -3,7 +3,8 @@
 An outbox republishes a record until it is *marked*: its `processed_at` is set or, without that column, it is deleted.
 So a consumer can get several copies of a message, and should handle only one. But the mark alone is no reason to skip a
 copy, because another consumer may have set it. A consumer that acknowledges therefore also adds its *receipt*, a hash
-of its identity, to the record's headers column. If the table cannot store receipts, this process remembers them.
+of its name, to the record's headers column. If the table cannot store receipts, this process remembers them. A consumer
+without a name has no receipt, and skips nothing.
 
 A message is skipped only if its record is marked, has this consumer's receipt, and has the same body. In any doubt the
 handler runs again. Its outcome then changes the record, but never before the handler's transaction has ended:
@@ -37,7 +38,7 @@ from links.abc import log, log_fields
 from links.errors import LinkError, NotConnected, OperationFailed
 from links.runtime import resources_of, with_resources
 from links.sql.arguments import check_handler, check_name
-from links.sql.consuming.handler_transactions import ClaimHandle, after_transaction, handle_of, transaction_handle
+from links.sql.consuming.handler_transactions import ClaimHandle, after_transaction, transaction_handle
 from links.sql.database import Database
 from links.sql.model.codec import name_of
 from links.sql.model.timing import TIMING
@@ -57,21 +58,6 @@ _MIN_BIGINT: Final = -(2**63)
 _MAX_BIGINT: Final = 2**63 - 1
 _NOT_POSTPONED: Final = "sent_at was not updated, so the record may be republished before its retry"
 _FINISHED: Final = (FinalStatus.ACKED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
-
-
-def _qualified_name(handler: Callable[..., object]) -> str:
-    """Return a name for the handler that is the same in every process that runs the program."""
-    if isinstance(handler, partial):
-        return _qualified_name(handler.func)
-    return f"{handler.__module__}.{getattr(handler, '__qualname__', type(handler).__qualname__)}"
-
-
-def _default_receipt(delivery: Delivery[Any], handler_name: str) -> bytes:
-    """Return the hash that identifies a consumer that was given no name.
-
-    It covers the source and the handler, and also the link where each link may receive every message.
-    """
-    return receipt_for(delivery.source, handler_name, getattr(handle_of(delivery), "subscriber", ""))
 
 
 class _Reference(NamedTuple):
@@ -164,7 +150,7 @@ class Tracking:
         if name is not None:
             check_name(name)
             self._names.add(name)
-        handler_name = _qualified_name(handler)
+        receipt = None if consumer is None else receipt_for(consumer)
 
         async def tracked(delivery: Delivery[T]) -> Outcome | None:
             if name is not None:
@@ -174,7 +160,8 @@ class Tracking:
                 if self._header in delivery.headers and not self._is_known(name or delivery.source):
                     self._warn_misnamed(delivery.source, "no such name is registered")
                 return await handler(delivery)
-            receipt = _default_receipt(delivery, handler_name) if consumer is None else receipt_for(consumer)
+            if receipt is None:  # No copy is skipped, so none has to wait for another.
+                return await self._handle(handler, delivery, reference, None, _Copies())
             copies = self._copies.setdefault((reference, receipt), _Copies())
             async with copies.lock:
                 await copies.until_marked(delivery)
@@ -187,7 +174,7 @@ class Tracking:
         handler: Callable[[Delivery[T]], Awaitable[Outcome | None]],
         delivery: Delivery[T],
         reference: _Reference,
-        receipt: bytes,
+        receipt: bytes | None,
         copies: _Copies,
     ) -> Outcome | None:
         """Look up a delivery's record, call the handler unless it is a duplicate, and update the record.
@@ -211,7 +198,7 @@ class Tracking:
 
         # Another body under the record's headers may be a new message, published by a handler that copied them.
         unchanged = content.has_body(delivery.body)
-        if unchanged and self._completed(content, receipt):
+        if unchanged and receipt is not None and self._completed(content, receipt):
             self._note_marked(delivery, reference)
             return SKIPPED
 

@@ -71,7 +71,7 @@ def make_runtime(process, gate, configuration, route):
             route.source, handlers.behind(Inbox(inbox_table(configuration), database)), **options
         )
     else:
-        handler = route.outbox.tracked(handlers.one) if route.outbox else handlers.one
+        handler = route.outbox.tracked(handlers.one, consumer="shop") if route.outbox else handlers.one
         subscription = Subscription(route.source, handler, **options)
     observers = [gate.observe, *([route.outbox.observe] if route.outbox else [])]
     others, schedules = ticking(process, configuration, route.database) if configuration.jobs else (route.relays, [])

@@ -202,7 +202,7 @@ async def test_ack_and_drop_mark_the_record_and_only_ack_skips_duplicates(
     outbox = tables.outbox()
     orders = outbox.register("orders", FakePublisher())
     handler = answering(outcome)
-    tracked = outbox.tracked(handler)
+    tracked = outbox.tracked(handler, consumer="billing")
     async with outbox.broker.connect():
         await orders.publish(b"a")
         assert await tracked(make_delivery(1)) == outcome

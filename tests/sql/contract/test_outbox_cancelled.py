@@ -36,7 +36,7 @@ async def run_scenario(tables: RecordTables, to: FakePublisher, at: int) -> bool
     """Publish, record, send, republish and consume, cancelling at step `at`. Return whether it was reached."""
     outbox = tables.outbox(min_age=0)
     orders = outbox.register("orders", to)
-    tracked = outbox.tracked(answering(Ack()))
+    tracked = outbox.tracked(answering(Ack()), consumer="shop")
     async with outbox.broker.connect():
         scope = trio.CancelScope()
         instrument = CancelAtStep(scope, at)
@@ -72,7 +72,7 @@ async def test_another_instance_can_republish_after_cancellation_at_any_step(
             outbox.register("orders", to)
             async with outbox.broker.connect():
                 await outbox.republish()
-                again = outbox.tracked(answering(Ack()))
+                again = outbox.tracked(answering(Ack()), consumer="shop")
                 for key, body in set(zip(to.ids, to.bodies, strict=True)):
                     assert await again(make_delivery(key, body=body)) == Ack()
         rows = tables.rows()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +11,6 @@ import pytest
 import trio
 
 from actors import Subscription, open_runtime
-from links.amqp import AmqpBroker, EmbeddedBroker, Topic
 from links.errors import PublishNotAccepted
 from links.memory import MemoryBroker
 from links.sql import OUTBOX_ID, OutboxTable
@@ -57,11 +55,14 @@ async def published(
 async def handled(
     tables: RecordTables, *deliveries: Delivery[bytes], table: OutboxTable = RECORDS, **options: Any
 ) -> int:
-    """Count the handler calls of a new instance, which shares only the database, as another process would."""
+    """Count the handler calls of a new instance, which shares only the database, as another process would.
+
+    By default, each consumer is named after its delivery's source.
+    """
     outbox, handler = tables.outbox(table), answering(Ack())
-    tracked = outbox.tracked(handler, name="orders", **options)
     async with outbox.broker.connect():
         for delivery in deliveries:
+            tracked = outbox.tracked(handler, name="orders", **{"consumer": delivery.source, **options})
             assert await tracked(delivery) == Ack()
     return len(handler.calls)
 
@@ -81,45 +82,25 @@ async def test_concurrent_subscribers_keep_each_others_receipts(tables: RecordTa
     deliveries = [delivered(message, source) for source in "abc"]
     async with outbox.broker.connect(), trio.open_nursery() as nursery:
         for delivery in deliveries:
-            nursery.start_soon(outbox.tracked(answering(Ack()), name="orders"), delivery)
+            nursery.start_soon(outbox.tracked(answering(Ack()), name="orders", consumer=delivery.source), delivery)
     assert await handled(tables, *deliveries) == 0
 
 
 @on_sqlite
-async def test_a_consumer_is_a_source_and_a_handler_unless_it_is_named(tables: RecordTables) -> None:
-    message, outbox, calls = await published(tables), tables.outbox(), list[str]()
-
-    async def other(label: str, _: Delivery[bytes]) -> None:
-        calls.append(label)
-
-    assert await handled(tables, delivered(message)) == 1
-    async with outbox.broker.connect():
-        await outbox.tracked(partial(other, "other"), name="orders")(delivered(message))
-    assert calls == ["other"]
+async def test_a_consumer_without_a_name_marks_records_and_skips_nothing(tables: RecordTables) -> None:
+    message, outbox = await published(tables), tables.outbox()
+    assert await handled(tables, delivered(message), delivered(message), consumer=None) == 2
+    assert tables.rows() == [(1, "orders", b"a", True)]
     assert await handled(tables, delivered(message), delivered(message, "renamed"), consumer="billing") == 1
     with pytest.raises(ValueError, match="consumer must be a non-empty string"):
         outbox.tracked(answering(Ack()), consumer="")
 
 
-@on_sqlite
-@pytest.mark.parametrize(("kind", "calls"), [("topic", 2), ("queue", 1)])
-async def test_amqp_links_are_separate_consumers_on_a_topic_only(tables: RecordTables, kind: str, calls: int) -> None:
-    message, outbox, handler = await published(tables), tables.outbox(), answering(Ack())
-    async with EmbeddedBroker().serve() as url, outbox.broker.connect():
-        for _ in range(2):
-            amqp = AmqpBroker(url)
-            source, to = (amqp.topic("t"), Topic("t")) if kind == "topic" else (amqp.queue("t"), "t")
-            async with open_runtime(Subscription(source, outbox.tracked(handler, name="orders"))) as runtime:
-                await amqp.publisher(to).send(message)
-                await amqp.publisher(to).send(message)
-                await until(lambda: runtime.ledger("t").acked == 2)
-    assert len(handler.calls) == calls
-
-
 async def test_a_replayed_dead_letter_is_handled(tables: RecordTables) -> None:
     outbox, memory, handler = tables.outbox(), MemoryBroker(), answering(Retry(), Ack())
     orders = outbox.register("orders", memory.publisher("orders"))
-    service = Subscription(memory.queue("orders"), outbox.tracked(handler), policy=Policy(dead_letter="dead"))
+    tracked = outbox.tracked(handler, consumer="billing")
+    service = Subscription(memory.queue("orders"), tracked, policy=Policy(dead_letter="dead"))
     async with outbox.broker.connect(), open_runtime(service, observers=[outbox.observe]) as runtime:
         await orders.publish(b"a")
         await until(lambda: runtime.ledger("orders").dead_lettered == 1)
@@ -137,7 +118,7 @@ async def test_a_message_of_another_outbox_neither_marks_nor_is_skipped(tables: 
     other = attrs.evolve(RECORDS, table="other")
     ours, theirs = await published(tables), await published(tables.create(other), table=other)
     outbox, memory, handler = tables.outbox(), MemoryBroker(), answering(Ack())
-    service = Subscription(memory.queue("orders"), outbox.tracked(handler, name="orders"))
+    service = Subscription(memory.queue("orders"), outbox.tracked(handler, name="orders", consumer="orders"))
     async with outbox.broker.connect(), open_runtime(service, observers=[outbox.observe]) as runtime:
         await memory.publisher("orders").send(theirs)
         await until(lambda: runtime.ledger("orders").acked == 1)

@@ -51,7 +51,7 @@ async def test_a_record_is_not_republished_before_its_retry(tables, how):
         assert await outbox.republish() == 1
 
 
-@pytest.mark.parametrize("max_interval", [None, 7200])
+@pytest.mark.parametrize("max_interval", [None, 0, 7200])
 async def test_a_record_waits_as_long_as_it_has_been_republished(tables, max_interval, monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: 0.0)
     monkeypatch.setattr("links.sql.outbox.outbox.time", clock)
@@ -65,7 +65,7 @@ async def test_a_record_waits_as_long_as_it_has_been_republished(tables, max_int
         tables.fill(1)
         tables.age()
         assert await outbox.republish() == 2
-        assert await outbox.republish() == (1 if max_interval else 2)
+        assert await outbox.republish() == (2 if max_interval == 0 else 1)
     assert publisher.messages[-1].headers[outbox.header] == b"2"
 
 
@@ -85,6 +85,7 @@ def test_an_absent_consumer_gets_few_copies():
 def test_max_interval_must_not_be_less_than_min_age(tables):
     with pytest.raises(ValueError, match=r"at least min_age \(60 s\), not 30 s"):
         tables.outbox(max_interval=30)
+    tables.outbox(min_age=7200)  # The default gives way.
 
 
 @on_sqlite
@@ -110,8 +111,7 @@ async def test_a_backlog_of_copies_is_handled_once(tables, transactional):
             async with transaction(delivery):
                 pass
 
-    concurrency = 1 if transactional and tables.lite else 8
-    service = Subscription(outbox.broker.queue(ORDERS), outbox.tracked(handler), concurrency=concurrency)
+    service = Subscription(outbox.broker.queue(ORDERS), outbox.tracked(handler, consumer="shop"), concurrency=8)
     async with connected(outbox.broker):
         for key in [1, 2] * 4:
             await outbox.send(key)

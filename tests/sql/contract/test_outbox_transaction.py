@@ -56,7 +56,7 @@ async def ship(delivery: Delivery[bytes]) -> Outcome:
 
 async def test_only_a_commit_marks_and_the_duplicate_is_skipped(shop: Shop) -> None:
     await shop.order(duplicates=1)
-    tracked, states = shop.outbox.tracked(ship), list[tuple[int, bool]]()
+    tracked, states = shop.outbox.tracked(ship, consumer="shop"), list[tuple[int, bool]]()
 
     async def overrules_the_first_ack(delivery: Delivery[bytes]) -> Outcome | None:
         outcome = await tracked(delivery)
@@ -92,13 +92,15 @@ async def test_a_failed_commit_leaves_the_record_open(shop: Shop) -> None:
             runtime.drain()
         return Ack()
 
-    async with serving(backend, shop.outbox.tracked(handler), Policy(on_error=Retry()), shop.queue) as (
+    async with serving(
+        backend, shop.outbox.tracked(handler, consumer="shop"), Policy(on_error=Retry()), shop.queue
+    ) as (
         runtime,
         ledger,
     ):
         await runtime.finished()
     assert (ledger().acked, shop.state()) == (0, (0, False))
-    async with serving(backend, shop.outbox.tracked(handler), queue=shop.queue) as (_, ledger):
+    async with serving(backend, shop.outbox.tracked(handler, consumer="shop"), queue=shop.queue) as (_, ledger):
         await until(lambda: ledger().acked == 1)
     assert shop.state() == (1, True)
 
@@ -110,7 +112,7 @@ async def test_a_drop_marks_after_the_rollback(shop: Shop) -> None:
         await ship(delivery)
         return Drop()
 
-    async with serving(shop.backend, shop.outbox.tracked(handler), queue=shop.queue) as (_, ledger):
+    async with serving(shop.backend, shop.outbox.tracked(handler, consumer="shop"), queue=shop.queue) as (_, ledger):
         await until(lambda: ledger().dropped == 1)
     assert shop.state() == (0, True)
 
@@ -128,7 +130,9 @@ async def test_a_mark_that_hangs_changes_no_verdict_and_blocks_no_shutdown(
 
     monkeypatch.setattr(shop.outbox._tracking, "_mark", cancel_and_hang)
     with trio.CancelScope() as scope:
-        async with open_runtime(Subscription(shop.queue, shop.outbox.tracked(ship)), close_timeout=10.0) as runtime:
+        async with open_runtime(
+            Subscription(shop.queue, shop.outbox.tracked(ship, consumer="shop")), close_timeout=10.0
+        ) as runtime:
             await trio.sleep_forever()
     assert (runtime.ledger("jobs").acked, shop.state()) == (1, (1, False))
     assert "not marked as processed, so it may be republished: the database did not respond" in caplog.text
@@ -146,7 +150,10 @@ async def test_a_duplicate_waits_for_as_long_as_the_commit_runs(shop: Shop, monk
     monkeypatch.setattr(TIMING, "locked_database", 2.0)
     with backend.other_transaction() as execute:
         execute("SELECT pg_advisory_lock(7)")
-        async with serving(backend, shop.outbox.tracked(ship), queue=shop.queue, concurrency=2) as (_, ledger):
+        async with serving(backend, shop.outbox.tracked(ship, consumer="shop"), queue=shop.queue, concurrency=2) as (
+            _,
+            ledger,
+        ):
             await until(lambda: sessions(backend, "wait_event = 'advisory' AND now() - query_start > '3 s'"))
             execute("SELECT pg_advisory_unlock(7)")
             await until(lambda: ledger().acked == 2)
