@@ -17,7 +17,6 @@ The engine is not thread-safe. Any operation can produce both output and events,
 from __future__ import annotations
 
 import struct
-import uuid
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
@@ -324,8 +323,6 @@ class Engine:
         make = lib.pn_sender if is_sender else lib.pn_receiver
         pointer = make(session.pointer, name.encode())
         link = self._reader.add_link(pointer, session, name, is_sender=is_sender, presettled=presettled)
-        if not is_sender and "queue" not in source.capabilities:
-            link.subscriber = uuid.uuid4().hex
         self._flow_echo.attaching(link)
 
         put_terminus(lib.pn_link_source(pointer), source)

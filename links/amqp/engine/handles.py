@@ -60,8 +60,6 @@ class LinkHandle:
         self.is_sender = is_sender
         self.presettled = presettled
         """Whether messages are sent pre-settled, and so get no outcome."""
-        self.subscriber = ""
-        """A unique id of a receiver that may get its own copy of every message; empty on a queue."""
         self.alive = True
         self.attached = False
         self.draining = False
@@ -102,11 +100,6 @@ class Arrival:
         """Whether the delivery arrived pre-settled, so that no disposition can be sent."""
         self.has_waited = False
         """Whether the link has kept the message until it was due, so that its due time need not be read again."""
-
-    @property
-    def subscriber(self) -> str:
-        """The link's subscriber id, which an outbox uses to distinguish the subscribers of a topic."""
-        return self.link.subscriber
 
     @property
     def is_open(self) -> bool:
