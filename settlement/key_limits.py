@@ -2,7 +2,7 @@
 
 The lease is the slot, so a key's concurrency is the number of its leases. For its rate, a key has a stored *next time*,
 before which none of its messages starts. Each start moves that time on by one *step*, which is about `1 / rate`. A
-slow-down moves it to the end of the slow-down.
+slow-down moves it to the end of the slow-down. Messages without a key count as one key.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class KeyUse(NamedTuple):
 
 
 class KeysUse(NamedTuple):
-    """What all the keys of a queue are using of a `Limit` with `per_key=True`. Messages without a key have no limit.
+    """What all the keys of a queue are using of a `Limit` with `per_key=True`.
 
     An expired lease is not counted, because its message may start again.
 

@@ -52,8 +52,8 @@ class Limit:
             A batch starts together, and delays the next by its size. Starts can be late, so a second can have one more
             than the rate. To keep to that, up to 9% of a rate above ten is left unused.
         per_key: If False, all the jobs that name the limit share it. If True, it belongs to one job with `fair=True`,
-            and applies to each `key` of that job's messages separately. Messages without a key take turns with the
-            keys, but are not limited. Under such a limit, a batch waits only briefly to fill.
+            and applies to each `key` of that job's messages separately. Messages without a key count as one key.
+            Under such a limit, a batch waits only briefly to fill.
     """
 
     name: str

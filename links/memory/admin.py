@@ -47,7 +47,7 @@ class MemoryAdmin(QueueAdmin):
             for received, message in link.unsettled.items():
                 if link.is_lapsed(received):
                     with_work.add(message.key)
-                elif message.key is not None:
+                else:
                     leases[message.key] += 1
 
         waits = turns.waits(trio.current_time())

@@ -32,8 +32,7 @@ class FairLink(MemoryLink):
         if self._key_limit is not None:
             start_by = now + pace_of(self._key_limit).grace
             for received in deliveries:
-                if received.delivery.key is not None:
-                    received.start_by = start_by
+                received.start_by = start_by
         return deliveries
 
     def _next_claim(self) -> float:

@@ -83,9 +83,8 @@ class Turns:
         self._offer(key)
 
     def slow_down(self, key: Key, until: float) -> None:
-        """Let no message of a key start before `until`. A later next time stays, and the key None has no limit."""
-        if key is not None:
-            self._next_times.put(key, max(until, self._next_times.get(key, until)))
+        """Let no message of a key start before `until`. A later next time stays."""
+        self._next_times.put(key, max(until, self._next_times.get(key, until)))
 
     # --- taking
 
@@ -129,7 +128,7 @@ class Turns:
     ) -> list[MemoryMessage]:
         """Remove up to `share` messages of a key, the expired first. A link never reclaims its own deliveries."""
         expired = [(received, holder) for received, holder in self._expired(key) if holder is not link]
-        if limit is None or key is None:
+        if limit is None:
             return self._claim(key, expired[:share], share)
 
         pace = pace_of(limit)
@@ -188,7 +187,7 @@ class Turns:
 
     def can_start(self, limit: Limit, now: float) -> bool:
         """Return whether a limit lets any of the ready messages start."""
-        return any(key is None or allowance(limit, self._use(key, now), 1).fresh for key in self.lines.keys)
+        return any(allowance(limit, self._use(key, now), 1).fresh for key in self.lines.keys)
 
     def first_next_time(self, now: float) -> float:
         """Return the first next time that has not come yet, or infinity."""

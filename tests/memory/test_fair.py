@@ -120,7 +120,7 @@ async def test_the_concurrency_holds_across_apps_and_is_used_in_full(autojump_cl
         await trio.sleep(2.5)
         await app.publish(SYNC, "b1", key="b")
         await drained(broker)
-    assert calls.most == {"a": 2, "b": 1, None: 6}
+    assert calls.most == {"a": 2, "b": 1, None: 2}
     assert calls.starts["a"][-1] == pytest.approx(9.0)
     assert calls.starts["b"] == [pytest.approx(2.5)]
 
@@ -135,7 +135,7 @@ async def test_the_rate_holds_across_apps_and_outlives_the_messages_of_its_key(a
         await drained(broker)
     assert calls.starts["a"] == pytest.approx([0, 0.5, 1, 1.5, 2])
     assert calls.starts["b"] == pytest.approx([0, 0.5, 1, 1.5])
-    assert calls.starts[None] == pytest.approx([0] * 4)
+    assert calls.starts[None] == calls.starts["b"]
 
 
 async def test_a_message_that_misses_its_turn_keeps_its_place(autojump_clock, monkeypatch):
@@ -283,7 +283,7 @@ async def test_only_a_message_under_a_limit_has_to_start_in_time(autojump_clock)
     limit = Limit("tenant", rate=0.25, per_key=True)
     async with broker.connect(), attached(fair(broker, limit)) as limited, attached(fair(broker)) as unlimited:
         await trio.sleep(5)
-        assert [each.start_by for each in await limited.receive(2)] == [7.0, None]
+        assert [each.start_by for each in await limited.receive(2)] == [7.0, 7.0]
         assert [each.start_by for each in await unlimited.receive(1)] == [None]
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from links.sql.model.ddl import LIMIT_KEY, LIMIT_NEXT_AT
+from links.sql.model.ddl import LIMIT_KEY, LIMIT_NEXT_AT, LIMIT_QUEUE
 from links.sql.model.key_limit_statements import KeyLimitStatements
 from links.sql.model.key_statements import KeyStatements
 from links.sql.model.session import Session
@@ -34,16 +34,20 @@ async def read_keys_use(session: Session, queue: Statements[Any], now: str) -> K
         return rows[0] if rows else None
 
     async def has_ready_row(blocked_keys: str, column: str) -> bool:
-        ready = f"(SELECT 1 {keys.ready_rows('j', f'w.{column}')} LIMIT 1)"
+        of_key = f"(SELECT 1 {keys.ready_rows('j', f'w.{column}')} LIMIT 1)"
+        keyless = f"(SELECT 1 {keys.ready_where('j', f'{keys.key.ref} IS NULL')} LIMIT 1)"
+        ready = f"CASE WHEN w.{column} IS NULL THEN {keyless} ELSE {of_key} END"
         return await first_row(f"SELECT 1 FROM ({blocked_keys}) AS w WHERE {ready} IS NOT NULL LIMIT 1") is not None
 
-    leased = keys.leased_rows("h", f"h.{key} IS NOT NULL AND {queue.unexpired}")
+    leased = keys.leased_rows("h", queue.unexpired)
     by_key = f"SELECT {key}, COUNT(*) AS leases FROM (SELECT h.{key} {leased} LIMIT {_MOST_ROWS}) AS r GROUP BY {key}"
     is_full = "1 = 0" if concurrency is None else f"leases >= {concurrency}"
     totals = f"COALESCE(SUM(leases), 0), COALESCE(MAX(leases), 0), COUNT(CASE WHEN {is_full} THEN 1 END)"
     leases, most_leases, full = await first_row(f"SELECT {totals} FROM ({by_key}) AS w")
 
-    waits = f"SELECT {LIMIT_KEY}, {LIMIT_NEXT_AT} FROM {times.table} WHERE {times.is_waiting} LIMIT {_MOST_ROWS}"
+    key_or_null = f"CASE WHEN {LIMIT_QUEUE} = {times.queue} THEN {LIMIT_KEY} END AS {LIMIT_KEY}"
+    rows = f"FROM {times.table} WHERE {times.of_queue} AND {times.is_waiting}"
+    waits = f"SELECT {key_or_null}, {LIMIT_NEXT_AT} {rows} LIMIT {_MOST_ROWS}"
     totals = f"COUNT(*), COALESCE(MAX({LIMIT_NEXT_AT}) - {now}, 0)"
     waiting, longest_wait = await first_row(f"SELECT {totals} FROM ({waits}) AS w")
 

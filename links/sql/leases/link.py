@@ -378,19 +378,10 @@ class LeaseLink(SqlLink[R]):
             submissions.executor.submit(submissions.new(page, submissions.lane, lambda _: None))
 
     def _note_limited(self, limit: Limit, claim: FairClaim, claimed: Iterable[Received[R]]) -> None:
-        """Tell the runtime how soon rows that were claimed under a limit must start, and warn of any without a key."""
+        """Tell the runtime how soon rows that were claimed under a limit must start."""
         deadlines = self._late_claims.deadlines(limit, claim.asked_at, trio.current_time())
         for received in claimed:
-            if received.delivery.key is not None:
-                received.start_by = deadlines[received.token.id]
-            elif self.context.first_warning("no key"):
-                self._store.queue.warn(
-                    "%s: delivery %s has no key, so limit %r does not apply to it; publish it with key=. This is not "
-                    "logged for further messages",
-                    self.name,
-                    received.delivery.id,
-                    limit.name,
-                )
+            received.start_by = deadlines[received.token.id]
 
     def _claim_ahead(self, actions: Actions) -> Claim | None:
         """Return a claim for the slots that some settlements free, if that saves time."""

@@ -124,6 +124,7 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
         """Lease up to the `wanted` number of rows for each of some keys of a fair table.
 
         Under a limit, this takes no more than that allows, and moves the keys' next times in the same transaction.
+        There, the only key may be None, which stands for the rows without a key.
         """
 
     async def candidates(self, session: N, request: ClaimRequest) -> list[Any]:

@@ -447,10 +447,10 @@ class Settle(_RowOperation):
         If that fails, so do the settlements of those deliveries. They are tried again, and keep their slots meanwhile.
         """
         asking = [each for each in self.actions if each.slow_down and each not in self.results]
-        seconds: dict[str, float] = {}
+        seconds: dict[str | None, float] = {}
         for received in asking:
-            if (key := received.delivery.key) is not None:
-                seconds[key] = max(seconds.get(key, 0.0), received.slow_down)
+            key = received.delivery.key
+            seconds[key] = max(seconds.get(key, 0.0), received.slow_down)
         if not seconds:
             return
 

@@ -74,7 +74,11 @@ class KeyStatements:
 
     def ready_rows(self, alias: str, key: str, *conditions: str) -> str:
         """Return the clauses from FROM to ORDER BY for the claimable rows of one key in a fair table."""
-        where = all_of(f"{alias}.{self.key.sql} = {key}", self._queue.claimable, *conditions)
+        return self.ready_where(alias, f"{alias}.{self.key.sql} = {key}", *conditions)
+
+    def ready_where(self, alias: str, has_key: str, *conditions: str) -> str:
+        """Like `ready_rows`, given the condition that selects one key, or the rows without a key."""
+        where = all_of(has_key, self._queue.claimable, *conditions)
         return f"{self._rows(alias, self.index, where)} {self._in_order(alias)}"
 
     def leased_rows(self, alias: str, condition: str) -> str:

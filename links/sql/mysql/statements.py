@@ -347,7 +347,7 @@ class LeaseStatements(MysqlStatements):
             between versions.
         guard_key: Take the named lock of the `key` of a fair table. Selects 0 if another session has it, and nothing if
             the key has no rows.
-        claim_ready: Like `claim`, for the rows of the `key` of a fair table.
+        claim_ready: Like `claim`, for the rows of the `key` of a fair table. None selects those without a key.
         claim_fresh: Like `claim_ready`, for the rows without a lease.
         claim_expired: Like `claim_ready`, for the rows whose leases have expired.
     """
@@ -388,7 +388,7 @@ class LeaseStatements(MysqlStatements):
         if self.table.fair:
             keys = self.keys = self._keys = MysqlKeys(self, self._hint)
             by_turn = self._hint(keys.index)
-            has_key = keys.key.equals("key")
+            has_key = f"{keys.key.sql} <=> %(key)s"
             ready = all_of(has_key, self.claimable, self.not_skipped)
             self.claim_ready = f"{select} {self._first_in(by_turn, ready, self.claim_lock)}"
             if spec.key_limit is not None:
@@ -414,9 +414,10 @@ class LeaseStatements(MysqlStatements):
         """SQL for the name of the lock on the key of row `j`.
 
         All library versions must use the same name, which has at most 64 characters. Keys that are equal under the
-        column's collation have the same weights, but for trailing spaces.
+        column's collation have the same weights, but for trailing spaces. The rows without a key share one lock.
         """
-        key = f"COALESCE(%(group)s, ''), ':', HEX(WEIGHT_STRING(RTRIM({self._keys.key.ref})))"
+        weights = f"COALESCE(HEX(WEIGHT_STRING(RTRIM({self._keys.key.ref}))), 'no key')"
+        key = f"COALESCE(%(group)s, ''), ':', {weights}"
         whole = f"CONCAT(CONVERT(DATABASE() USING utf8mb4), '.', {self.literal(self.table.name)}, ':', {key})"
         return f"CONCAT('trio-settlement.', LEFT(SHA2({whole}, 256), 40))"
 

@@ -12,7 +12,7 @@ import base64
 import json
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final, cast
 
 import attrs
@@ -389,8 +389,7 @@ class _Keys(KeyStatements):
         due = self._queue.schema[self._roles["retry_after"]]
         # Only a comparison of rows ends the scan at the key's first row that is not due. It would leave out NULL.
         end = f"{column} <= {key}" if due.nullable else f"({column}, {alias}.{due.sql}) <= ({key}, {due.time.now})"
-        where = all_of(f"{column} >= {key}", end, self._queue.claimable, *conditions)
-        return f"{self._rows(alias, self.index, where)} {self._in_order(alias)}"
+        return self.ready_where(alias, f"{column} >= {key} AND {end}", *conditions)
 
     def keyless_rows(self, where: str) -> str:
         """Return the clauses from FROM to ORDER BY for a fair table's rows without a key that meet `where`."""
@@ -417,6 +416,7 @@ class LeaseStatements(PostgresStatements):
             positions of those that it got. The locks are those of `guard_keys`.
         claim_keys: Lease rows of each of the `keys` of a fair table, up to the number in `counts`, which is at most
             `limit`. Under a limit, it takes only what that allows, and only from keys that `guard_limited` has locked.
+        claim_keyless: Like `claim_keys` under a limit, if the only key is None, which stands for the rows without one.
     """
 
     checked = (
@@ -427,6 +427,7 @@ class LeaseStatements(PostgresStatements):
         "claim_heads",
         "guard_limited",
         "claim_keys",
+        "claim_keyless",
         "lock",
         "extend",
         "read_leases",
@@ -460,7 +461,7 @@ class LeaseStatements(PostgresStatements):
             heads = f"{source} {self.id.ref} = ANY ({guarded}) AND {keys.claimable}{self.claim_lock}"
             self.claim_heads = self._lease_rows(heads)
 
-        self.guard_limited = self.claim_keys = ""
+        self.guard_limited = self.claim_keys = self.claim_keyless = ""
         if self.table.fair:
             self.keys = _Keys(self)
             if spec.key_limit is None:
@@ -468,7 +469,8 @@ class LeaseStatements(PostgresStatements):
             else:
                 self.key_limit = KeyLimitStatements(self, spec.key_limit, DDL.quote, DDL.unix_time)
                 self.guard_limited = self._guard_limited()
-                self.claim_keys = self._claim_limited(spec.key_limit)
+                self.claim_keys = self._claim_limited(spec.key_limit, keyless=False)
+                self.claim_keyless = self._claim_limited(spec.key_limit, keyless=True)
 
         self.claim = self._lease_rows(self.next_rows(lock=self.claim_lock))
         has_id = f"{self.id.ref} = {self.id.bound('id')}"
@@ -523,48 +525,57 @@ class LeaseStatements(PostgresStatements):
         Waiting without a limit would let one stalled connection stop all the workers of the table.
         """
         key = self.keys.key
-        won = f"WHEN pg_try_advisory_xact_lock({self._key_hash(key)}) THEN true"
+        number = f"CASE WHEN {key.ref} IS NULL THEN {self._queue_hash} ELSE {self._key_hash(key)} END"
+        won = f"WHEN pg_try_advisory_xact_lock({number}) THEN true"
         again = " ".join(f"WHEN pg_sleep({pause}) IS NULL THEN false {won}" for pause in _GUARD_PAUSES)
         keys = f"unnest((SELECT {key.bound('keys')}[])) WITH ORDINALITY AS j({key.sql}, n)"
         remember = f"set_config('{_HEADS_SETTING}', COALESCE(array_agg(n), '{{}}')::text, true) = '{{}}'"
         return f"SELECT array_agg(n), {remember} FROM {keys} WHERE CASE {won} {again} END"
 
-    def _claim_limited(self, key_limit: KeyLimit) -> str:
+    def _claim_limited(self, key_limit: KeyLimit, *, keyless: bool) -> str:
         """Return `claim_keys` under a limit. This is `settlement.key_limits.allowance` in SQL, to save a round trip."""
         keys: _Keys = self.keys
         times: KeyLimitStatements = self.key_limit
-        key = "w.wanted_key"
+        if keyless:
+            is_key = "IS NULL"
+            next_time = f"l.{LIMIT_QUEUE} = {times.keyless_queue} AND l.{LIMIT_KEY} = ''"
+            ready = partial(keys.ready_where, "j", f"{keys.key.ref} IS NULL")
+        else:
+            is_key = "= w.wanted_key"
+            next_time = f"l.{LIMIT_QUEUE} = {times.queue} AND l.{LIMIT_KEY} {is_key}"
+            ready = partial(keys.ready_rows, "j", "w.wanted_key")
         concurrency = key_limit.limit.concurrency
         guarded = f"w.wanted_position = ANY (CAST((SELECT current_setting('{_HEADS_SETTING}')) AS bigint[]))"
-        waits = f"SELECT 1 FROM {times.table} AS l WHERE {times.is_waiting} AND l.{LIMIT_KEY} = {key}"
+        waits = f"SELECT 1 FROM {times.table} AS l WHERE {times.is_waiting} AND {next_time}"
         # OFFSET keeps the planner from locking a key's rows before it tests these conditions.
         source = f"FROM (SELECT * FROM {self._wanted_keys()} WHERE {guarded} AND ({waits}) IS NULL OFFSET 0) AS w"
 
         if concurrency is None:
-            rows = self._locked(keys.ready_rows("j", key, self.not_skipped), "w.wanted_rows")
+            rows = self._locked(ready(self.not_skipped), "w.wanted_rows")
         else:
-            leased = keys.leased_rows("h", f"h.{keys.key.sql} = {key}")
+            leased = keys.leased_rows("h", f"h.{keys.key.sql} {is_key}")
             counts = f"count(*) AS all_leases, count(*) FILTER (WHERE {self.unexpired}) AS live_leases"
             source += f", LATERAL (SELECT {counts} {leased}) AS c"
             expired = self._locked(
-                keys.leased_rows("j", all_of(f"{keys.key.ref} = {key}", keys.expired(), self.not_skipped)),
+                keys.leased_rows("j", all_of(f"{keys.key.ref} {is_key}", keys.expired(), self.not_skipped)),
                 f"GREATEST(LEAST(c.all_leases, {concurrency}) - c.live_leases, 0)",
             )
             fresh = self._locked(
-                keys.ready_rows("j", key, f"{self.lease.ref} IS NULL", self.not_skipped),
+                ready(f"{self.lease.ref} IS NULL", self.not_skipped),
                 f"GREATEST({concurrency} - c.all_leases, 0)",
             )
             rows = f"({expired} UNION ALL {fresh} LIMIT w.wanted_rows)"
-        return self._lease_rows(f"{source}, LATERAL {rows} AS j", also=self._take_turns(times))
+        return self._lease_rows(f"{source}, LATERAL {rows} AS j", also=self._take_turns(times, keyless=keyless))
 
-    def _take_turns(self, times: KeyLimitStatements) -> str:
+    def _take_turns(self, times: KeyLimitStatements, *, keyless: bool) -> str:
         """Return a CTE that moves the next time of each key in the CTE `due` as `Pace.next_time` does, if it has to."""
         pace = times.pace
         if not pace.step:
             return ""
         key = f"c{1 + self.selected().index(self.keys.key.as_content)}"
         earliest = f"({DDL.unix_time} - {pace.catch_up!r})"
-        turns = f"SELECT {times.queue}, {key}, {earliest} + count(*) * {pace.step!r} FROM due GROUP BY {key}"
+        stored_as = f"{times.keyless_queue}, ''" if keyless else f"{times.queue}, {key}"
+        turns = f"SELECT {stored_as}, {earliest} + count(*) * {pace.step!r} FROM due GROUP BY {key}"
         steps = f"EXCLUDED.{LIMIT_NEXT_AT} - {earliest}"
         return (
             f", trio_settlement_turns AS (INSERT INTO {times.table} AS l ({LIMIT_QUEUE}, {LIMIT_KEY}, {LIMIT_NEXT_AT}) "

@@ -286,8 +286,8 @@ class LeaseStatements(SqliteStatements):
 
     Attributes:
         claim_ready: Select the first `limit` claimable rows of the `key` of a fair table.
-        claim_fresh: Like `claim_ready`, for the rows without a lease.
-        claim_expired: Like `claim_ready`, for the rows whose leases have expired.
+        claim_fresh: Like `claim_ready`, for the rows without a lease. The `key` None selects those without a key.
+        claim_expired: Like `claim_fresh`, for the rows whose leases have expired.
     """
 
     checked = (
@@ -318,8 +318,9 @@ class LeaseStatements(SqliteStatements):
             self.claim_ready = f"{select} {keys.ready_rows('j', '%(key)s')} LIMIT %(limit)s"
             if spec.key_limit is not None:
                 self.key_limit = _KeyLimitStatements(self, spec.key_limit, quote, TIMES["REAL"].now)
-                fresh = keys.ready_rows("j", "%(key)s", f"{self.lease.ref} IS NULL")
-                expired = keys.leased_rows("j", f"{keys.key.equals('key')} AND {keys.expired()}")
+                has_key = f"{keys.key.ref} IS %(key)s"
+                fresh = keys.ready_where("j", has_key, f"{self.lease.ref} IS NULL")
+                expired = keys.leased_rows("j", f"{has_key} AND {keys.expired()}")
                 self.claim_fresh = f"{select} {fresh} LIMIT %(limit)s"
                 self.claim_expired = f"{select} {expired} LIMIT %(limit)s"
         self.claim = self.lock_next

@@ -128,7 +128,7 @@ def _more_than(held: int, reads: Statements[Any], per_key: int | None) -> str:
     if per_key is None or not held:
         return f"SELECT 1 {rows} LIMIT 1 OFFSET {held}"
     key = KeyStatements(reads).key.ref
-    of_key = f"CASE WHEN {key} IS NULL OR COUNT(*) < {per_key} THEN COUNT(*) ELSE {per_key} END"
+    of_key = f"CASE WHEN COUNT(*) < {per_key} THEN COUNT(*) ELSE {per_key} END"
     total = f"SELECT SUM(of_key) AS total FROM (SELECT {of_key} AS of_key {rows} GROUP BY {key}) AS by_key"
     return f"SELECT 1 FROM ({total}) AS summed WHERE total > {held}"
 

@@ -21,7 +21,7 @@ from links.sql.model.key_statements import KeyStatements
 from links.sql.model.timing import TIMING
 from settlement import Ack, DeadLetter, Drop, OutgoingMessage, Retry, RetryAfter
 from settlement.key_limits import KeyUse, allowance, pace_of
-from tests.support.keyed_jobs import NEVER, ODD_KEYS, WORK, MissedTurns, publish
+from tests.support.keyed_jobs import NEVER, ODD_KEYS, WORK, MissedTurns, key_of, publish
 from tests.support.own_tables import everywhere, on_servers
 from tests.support.sql_variants import backends, linked, receive, record_calls
 from tests.support.waiting import until
@@ -32,6 +32,8 @@ ONE = Limit("tenant", concurrency=1, per_key=True)
 TWO = Limit("tenant", concurrency=2, per_key=True)
 HOURLY = Limit("tenant", rate=1 / NEVER, per_key=True)
 BOTH = Limit("tenant", concurrency=2, rate=1 / NEVER, per_key=True)
+
+with_and_without_key = pytest.mark.parametrize("key", ["a", ""], ids=["key", "no key"])
 
 
 @pytest.fixture(autouse=True)
@@ -111,7 +113,7 @@ def set_leases(site, seconds, *ids):
 async def test_three_workers_reach_each_keys_concurrency_and_never_exceed_it(site, size):
     chance = random.Random(1)  # noqa: S311 -- not cryptography
     texts = [*(f"large/{n}" for n in range(60)), *(f"k{key}/{n}" for key in range(12) for n in range(4))]
-    await publish(site, *texts)
+    await publish(site, *texts, *(keyless := [f"/{n}" for n in range(40)]))
     outcomes = [Retry(), RetryAfter(0.02, counted=False), Drop(), DeadLetter(), *[Ack()] * 10]
     running = Counter()
     most = defaultdict(int)
@@ -141,27 +143,30 @@ async def test_three_workers_reach_each_keys_concurrency_and_never_exceed_it(sit
             await stack.enter_async_context(app.open(create=True))
         await until(lambda: not site.bodies())
 
-    assert max(most.values()) == 2
-    assert sorted(ended) == sorted(texts)
+    assert max(most.values()) == most[None] == 2
+    assert sorted(ended) == sorted(texts + keyless)
 
 
 @everywhere
 @pytest.mark.parametrize(("limit", "each"), [(TWO, 2), (HOURLY, 1), (BOTH, 1)], ids=["concurrency", "rate", "both"])
 async def test_each_key_gets_what_its_limit_allows_and_other_rows_are_not_claimed(site, limit, each):
-    await publish(site, *(OutgoingMessage(b'"%d"' % n, key=key) for n, key in enumerate(ODD_KEYS * 3)))
+    keys = [*ODD_KEYS, None]
+    await publish(site, *(OutgoingMessage(b'"%d"' % n, key=key) for n, key in enumerate(keys * 3)))
     worker = Worker(site, limit, holds=True)
 
     async with worker.app.open(create=True) as runtime:
-        started = await worker.all_that_starts(each * len(ODD_KEYS))
-        assert site.run("SELECT COUNT(*) FROM work WHERE attempt > 1 AND partition_key < '~'")[0][0] <= len(started)
+        started = await worker.all_that_starts(each * len(keys))
+        claimed = site.run("SELECT COUNT(*) FROM work WHERE attempt > 1 AND COALESCE(partition_key, '') < '~'")
+        assert claimed[0][0] <= len(started)
         assert not runtime.health().degraded
 
-    assert sorted(map(int, started)) == [*range(each * len(ODD_KEYS))]
+    assert sorted(map(int, started)) == [*range(each * len(keys))]
 
 
 @everywhere
-async def test_a_freed_slot_is_used_without_a_poll(site):
-    await publish(site, *(f"a/{n}" for n in range(12)))
+@with_and_without_key
+async def test_a_freed_slot_is_used_without_a_poll(site, key):
+    await publish(site, *(f"{key}/{n}" for n in range(12)))
     worker = Worker(site, TWO, poll_interval=NEVER)
 
     async with worker.app.open(create=True):
@@ -171,8 +176,9 @@ async def test_a_freed_slot_is_used_without_a_poll(site):
 @everywhere
 @pytest.mark.parametrize("others", [0, 30], ids=["alone", "among keys that wait"])
 @pytest.mark.usefixtures("only_one_lap")
-async def test_a_rate_spaces_the_starts_and_needs_no_poll(site, others):
-    await publish(site, *(f"a/{n}" for n in range(5)))
+@with_and_without_key
+async def test_a_rate_spaces_the_starts_and_needs_no_poll(site, others, key):
+    await publish(site, *(f"{key}/{n}" for n in range(5)))
     await add_keys_that_wait(site, others)
     times = []
     limit = Limit("tenant", rate=20, per_key=True)
@@ -183,14 +189,15 @@ async def test_a_rate_spaces_the_starts_and_needs_no_poll(site, others):
         await until(lambda: len(times) == 5)
 
     # While a message that has missed its turn is being released, later ones can overtake it.
-    assert sorted(worker.started) == [f"a/{n}" for n in range(5)]
+    assert sorted(worker.started) == [f"{key}/{n}" for n in range(5)]
     assert times[-1] - before > 3 / 20
 
 
 @everywhere
 @pytest.mark.usefixtures("only_one_lap")
-async def test_a_message_that_misses_its_turn_keeps_its_place_and_needs_no_poll(site, monkeypatch):
-    texts = [f"a/{n}" for n in range(4)]
+@with_and_without_key
+async def test_a_message_that_misses_its_turn_keeps_its_place_and_needs_no_poll(site, monkeypatch, key):
+    texts = [f"{key}/{n}" for n in range(4)]
     await publish(site, *texts)
     await add_keys_that_wait(site, 10)
     missed = MissedTurns(monkeypatch, LeaseLink)
@@ -355,8 +362,9 @@ async def test_a_next_time_outlives_the_keys_rows_and_its_worker(site):
 
 
 @everywhere
-async def test_a_dead_workers_slots_stay_taken_until_its_leases_expire_and_then_go_to_its_rows(site):
-    await publish(site, *(f"a/{n}" for n in range(6)))
+@with_and_without_key
+async def test_a_dead_workers_slots_stay_taken_until_its_leases_expire_and_then_go_to_its_rows(site, key):
+    await publish(site, *(f"{key}/{n}" for n in range(6)))
     set_leases(site, NEVER, 3, 4, 5)  # Its limit was higher.
     worker = Worker(site, TWO, holds=True)
 
@@ -366,7 +374,7 @@ async def test_a_dead_workers_slots_stay_taken_until_its_leases_expire_and_then_
         started = await worker.all_that_starts(2)
 
     assert len(started) == 2
-    assert {*started} < {"a/2", "a/3", "a/4"}
+    assert {*started} < {f"{key}/{n}" for n in (2, 3, 4)}
 
 
 @on_servers
@@ -384,13 +392,14 @@ async def test_an_expired_lease_that_cannot_be_taken_over_keeps_its_slot_and_no_
 
 @everywhere
 @pytest.mark.parametrize("outcome", [RetryAfter(NEVER, counted=False, slow_down=TWO), RetryAfter(NEVER, slow_down=TWO)])
-async def test_a_slow_down_stops_one_key_before_its_slot_is_used_again(site, outcome):
-    await publish(site, "a/0", "a/1", "b/0", "b/1")
-    worker = Worker(site, TWO, concurrency=1, max_attempts=1, outcome=lambda each: outcome if each.key == "a" else None)
+@with_and_without_key
+async def test_a_slow_down_stops_one_key_before_its_slot_is_used_again(site, outcome, key):
+    await publish(site, f"{key}/0", f"{key}/1", "b/0", "b/1")
+    worker = Worker(site, TWO, concurrency=1, max_attempts=1, outcome=lambda each: None if each.key == "b" else outcome)
 
     async with worker.app.open(create=True):
         await until(lambda: "b/1" in worker.started)
-        assert await worker.all_that_starts() == ["a/0", "b/0", "b/1"]
+        assert await worker.all_that_starts(3) == [f"{key}/0", "b/0", "b/1"]
 
 
 @everywhere
@@ -446,14 +455,21 @@ async def test_many_keys_at_their_limit_are_searched_once_and_let_a_new_key_in(s
 
 
 @everywhere
-async def test_messages_without_a_key_are_not_limited_and_one_warning_says_so(site, caplog):
-    await publish(site, "/0", "/1", "/2")
-    worker = Worker(site, BOTH, holds=True)
+async def test_the_next_time_of_messages_without_a_key_is_shared_by_workers_and_deleted_once_it_has_passed(site):
+    await publish(site, "/0", "/1")
+    first = Worker(site, HOURLY)
+    async with first.app.open(create=True):
+        assert await first.all_that_starts(1) == ["/0"]
+    second = Worker(site, HOURLY)
+    async with second.app.open():
+        assert await second.all_that_starts() == []
 
-    async with worker.app.open(create=True):
-        await until(lambda: len(worker.started) == 3)
-
-    assert sum("has no key, so limit 'tenant' does not apply" in each.message for each in caplog.records) == 1
+    site.run("DELETE FROM work")
+    site.run("UPDATE job_limits_keys SET next_at = 1")
+    third = Worker(site, HOURLY)
+    async with third.app.open():
+        await third.all_that_starts()
+        await until(lambda: "" not in next_times(site))
 
 
 @everywhere
@@ -482,7 +498,8 @@ async def test_while_the_table_is_missing_nothing_starts_or_is_lost_and_health_s
 
 
 @everywhere
-async def test_a_test_does_not_wait_for_a_batch_that_the_limit_keeps_from_filling(site):
+@with_and_without_key
+async def test_a_test_does_not_wait_for_a_batch_that_the_limit_keeps_from_filling(site, key):
     app = App(site.broker())
     sizes = []
 
@@ -491,7 +508,7 @@ async def test_a_test_does_not_wait_for_a_batch_that_the_limit_keeps_from_fillin
         sizes.append(len(deliveries))
 
     async with app.testing(broker=site.broker()) as test:
-        await app.publish_many(WORK, ["a/0", "a/1", "a/2", "a/3", "b/0"], key=lambda text: text[0])
+        await app.publish_many(WORK, [*(f"{key}/{n}" for n in range(4)), "b/0"], key=key_of)
         await test.finished()
 
     assert sizes == [3, 2]

@@ -16,8 +16,8 @@ VENDOR = Limit("vendor", concurrency=3)
 
 
 async def check_a_limit_for_each_key(worker):
-    await worker.publish("a/1", "a/2", "b/1", "keyless", "keyless", "keyless")
-    await until(lambda: len(worker.started) == 6 and worker.says("tenant", slots_used=2, keys_full=1))
+    await worker.publish("a/1", "a/2", "b/1", "keyless")
+    await until(lambda: len(worker.started) == 4 and worker.says("tenant", slots_used=2, keys_full=1))
     assert worker.says("tenant", holds_back=False, keys_waiting=0, wait=0)
 
     await worker.publish("c/slow")
@@ -35,6 +35,30 @@ async def test_in_memory_only_a_key_that_has_further_work_is_held_back():
     worker = Watched(MemoryBroker(), TENANT)
     async with worker.app.open():
         await check_a_limit_for_each_key(worker)
+
+
+async def check_messages_without_a_key(worker, running, figures):
+    async with worker.app.open(create=True):
+        await worker.publish(*running)
+        await until(lambda: worker.says("tenant", holds_back=False, **figures))
+        await worker.publish("/further")
+        await until(lambda: worker.says("tenant", holds_back=True, **figures))
+
+
+full_or_waiting = pytest.mark.parametrize(
+    ("running", "figures"), [(["/1", "/2"], {"keys_full": 1}), (["/slow"], {"keys_waiting": 1})]
+)
+
+
+@full_or_waiting
+async def test_in_memory_messages_without_a_key_are_reported_as_one_key(running, figures):
+    await check_messages_without_a_key(Watched(MemoryBroker(), TENANT), running, figures)
+
+
+@everywhere
+@full_or_waiting
+async def test_messages_without_a_key_are_reported_as_one_key(site, running, figures):
+    await check_messages_without_a_key(Watched(site.broker(), TENANT), running, figures)
 
 
 @everywhere

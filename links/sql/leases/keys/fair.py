@@ -2,7 +2,8 @@
 
 `search` finds the keys that have work. A claim divides its room evenly among the first keys in line, and takes each
 key's first rows that are due. With a limit, the search leaves out the keys that have to wait, and the claim checks
-again under a lock on each key.
+again under a lock on each key. The limit counts the rows without a key as the key None, which never stands in line: its
+turn follows that of the keys.
 
 `FairTurns` keeps the line of keys, as `turns` describes. A claim takes rows by key, so the line holds only the keys.
 Besides a search, two things can put a key in line:
@@ -154,7 +155,7 @@ class FairClaim(KeyedClaim[FairTurns]):
         self._keys_have_more = False
         """Whether a key has given all the rows that were asked of it, and may be allowed more now."""
         self.asked_at: dict[Any, float] = {}
-        """Under a limit, by id, when the statement that has leased a key's row was sent. The earliest is first."""
+        """Under a limit, by id, when the statement that has leased a row was sent. The earliest is first."""
 
     @property
     def _limit(self) -> KeyLimitStatements | None:
@@ -230,21 +231,20 @@ class FairClaim(KeyedClaim[FairTurns]):
 
     async def _allowed(self, session: Session, found: Rows) -> Rows:
         self._has_read_keys = True
-        limit = self._limit
         keys = [key for key, row_id, *_ in found if row_id is not None]
-        if limit is None or not keys:
+        if self._limit is None or not keys:
             return found
+        allowed = await self._may_start(session, self._limit, keys)
+        return [(key, row_id if key in allowed else None) for key, row_id, *_ in found]
 
+    async def _may_start(self, session: Session, limit: KeyLimitStatements, keys: Sequence[Any]) -> set[Any]:
+        """Return those of these keys that the limit allows a row, and note the next times of the others."""
         uses = limit.uses(await session.pipeline(*limit.use_of(keys)))
         now = time.monotonic()
         for key, use in uses.items():
             if use.wait > 0:
                 self._turns.expect(key, now + use.wait)
-
-        def may_start(key: Any) -> bool:
-            return any(allowance(limit.limit, uses.get(key, KeyUse()), 1))
-
-        return [(key, row_id if may_start(key) else None) for key, row_id, *_ in found]
+        return {key for key in keys if any(allowance(limit.limit, uses.get(key, KeyUse()), 1))}
 
     def _divide(self, room: int, keys: Sequence[Any]) -> dict[Any, int]:
         """Return how many rows to ask of each of the first keys in line."""
@@ -273,8 +273,18 @@ class FairClaim(KeyedClaim[FairTurns]):
         return leased(claimed.rows, 0)
 
     async def _serve_line(self, session: Session) -> None:
+        await self._serve_keys(session, self._turns.offer())
+
+    async def _serve_keyless(self, session: Session) -> None:
+        if self._limit is None:
+            await super()._serve_keyless(session)
+        elif await self._may_start(session, self._limit, [None]):
+            await self._serve_keys(session, [None])
+
+    async def _serve_keys(self, session: Session, keys: Sequence[Any]) -> None:
+        """Lease rows for the first of these keys, as far as the claim has room, and end their turns."""
         search = self.search
-        wanted = self._divide(search.rest.limit, self._turns.offer())
+        wanted = self._divide(search.rest.limit, keys)
 
         async def lease(some: Mapping[Any, int]) -> ClaimResult:
             started = time.monotonic()
@@ -298,7 +308,11 @@ class FairClaim(KeyedClaim[FairTurns]):
         latest = {each.key: each.id for each in tried}
         found: list[Candidate] = []
         for key in keys:
-            if key not in latest or latest[key] in failed:
+            if key in latest and latest[key] not in failed:
+                continue
+            if key is None:
+                found += map(Candidate, await self.store.candidates(session, request._replace(limit=1)))
+            else:
                 parameters = {"key": key, "limit": len(request.excluded()) + 1}
                 rows = (await session.execute(self._keys.first_ready, parameters)).rows
                 found += [Candidate(row_id, key) for (row_id,) in rows if not request.excludes(row_id)][:1]

@@ -83,6 +83,10 @@ class KeyedClaim(Claim, Generic[T]):
     async def _serve_line(self, session: Session) -> None:
         """Lease rows for the first keys in line, as far as the claim has room. This ends at least one key's turn."""
 
+    async def _serve_keyless(self, session: Session) -> None:
+        """Lease rows without a key, as far as the claim has room."""
+        await super()._built_in(session)
+
     async def _allowed(self, session: Session, found: Rows) -> Rows:
         """Return the (key, head id) rows of a query, with None as the head of each key that a limit makes wait."""
         return found
@@ -192,7 +196,7 @@ class KeyedClaim(Claim, Generic[T]):
                 await self._serve_line(session)
             elif turns.has_keyless:
                 turns.keyless_turn_began()
-                await super()._built_in(session)
+                await self._serve_keyless(session)
             else:
                 return True
         return False
