@@ -45,6 +45,9 @@ class Breaker:
     then tried one by one, up to 16. Once one is acknowledged, the number of concurrent calls doubles with each `Ack`
     until it is back to normal. Other outcomes and exceptions change nothing.
 
+    One message that keeps failing counts as one failure. It is tried again at most once in each `wait`, and holds back
+    no other message.
+
     Matching exceptions cost a message at most one attempt, and never its last, until another message has been
     acknowledged since. From then on they can count again, so a bad message still reaches its retry limit. Without
     a retry limit, the default policy retries them after `wait` instead of stopping the runtime. A duplicate that an

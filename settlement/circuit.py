@@ -30,13 +30,19 @@ the breaker uses no attempt, and neither does any other until the next success. 
 message has outlasted `Breaker.patience`; see `Circuit._is_overdue`. None of this applies to a call that began before
 the latest opening: its failure is ignored, and uses no attempt.
 
+One message that fails again, with no other failure or success in between, is no further sign of an outage. Such a
+*repeat* never adds to the streak, and never opens the breaker. If it was the probe, the breaker recovers as if there
+had been nothing to try. Not every broker can delay a message, so after a repeat that uses no attempt, the message
+*rests* for `Breaker.wait`, while the others go on. A failure with its key during that time must be that of an identical
+message, and is no repeat.
+
 A run of bad messages looks like an outage until a probe gets past it. So each wait is followed by a *round* of probes,
 one at a time, which grows with the wait. The round goes on only while the probes are new messages.
 
 For example, with `Breaker(after=3, wait=5)` and a concurrency of 4:
 
 1. A fails, which uses an attempt. B succeeds, so A is bad. A fails again, and uses another attempt. The streak is 0.
-2. The service goes down. C fails twice, which uses one attempt. D fails, uses none, and opens the breaker for 5 s.
+2. The service goes down. C fails twice, which uses one attempt. D fails, and then C opens the breaker for 5 s.
 3. The round has one probe. E fails, and the breaker opens for 10 s.
 4. The round has two probes. F fails, but G succeeds. A, C, D, E and F are now doubtful, and two handlers may run.
 5. C fails, which uses no attempt and leaves the streak at 0. D succeeds, so C is bad, and the breaker closes.
@@ -71,13 +77,14 @@ class Phase(StrEnum):
 
     Attributes:
         CLOSED: Handlers start as usual. `Breaker.after` matching failures without an `Ack` between them open the
-            breaker, and a batch counts once. A duplicate that an inbox or outbox skips is not a success.
+            breaker. A batch counts once, and so does a run of failures of one message. A duplicate that an inbox or
+            outbox skips is not a success.
         OPEN: No handler starts, and the results of those that are still running are ignored.
         PROBING: One handler may run, with one delivery. Messages that have not failed yet are preferred. A failed round
             of probes doubles the wait, up to `Breaker.max_wait`.
         RECOVERING: After an `Ack`, two handlers may run. That number doubles with each `Ack` or quiet `Breaker.wait`,
-            until the breaker closes. It also recovers if there is nothing to try for `Breaker.max_wait`, but the next
-            failure then opens it at once.
+            until the breaker closes. It also recovers if there is nothing to try for `Breaker.max_wait`, or only the
+            message that has failed last. Any other failure then opens it at once.
     """
 
     CLOSED = "closed"
@@ -136,6 +143,8 @@ class Circuit:
         """The seconds for which a probe waits for a message that has not failed yet."""
         self.has_opened = False
         """Whether the breaker has opened since the last success. One failure can then open it again."""
+        self.rest_ends = -math.inf
+        """The time before which the message that `rests` must not be tried again."""
         self._has_probed = False
         """Whether a call has begun since the current round of probes started."""
         self._wait = 0.0
@@ -176,6 +185,10 @@ class Circuit:
     def wants_probe(self) -> bool:
         """Whether a probe may begin."""
         return self.phase is Phase.PROBING and not self._running
+
+    def rests(self, key: Hashable) -> bool:
+        """Return whether a message has to wait for `rest_ends`."""
+        return key in self._latest_failed
 
     def advance(self, now: float) -> None:
         """Take the breaker's next timed step, if it is `due`.
@@ -227,6 +240,7 @@ class Circuit:
             self._failing = {}
             self._streak = 0
             self._latest_failed = ()
+            self.rest_ends = -math.inf
             self._alone_since = math.inf
             self._unknown_is_failing = False
             self._doubtful_failing = 0
@@ -242,22 +256,26 @@ class Circuit:
         if not self.end(ticket):
             return [Charge.NEVER] * len(keys)
 
+        is_repeat = len(keys) == 1 and keys == self._latest_failed and now >= self.rest_ends
         if keys != self._latest_failed:
             self._latest_failed = keys
+            self.rest_ends = -math.inf
             self._alone_since = now
         if any(key not in self._known for key in keys):
             self._unknown_is_failing = True
         all_new = all(map(self._is_new, keys))  # After `_judge`, none of them is new.
         judged = [self._judge(key, now) for key in keys]
         _trim(self._failing)
-        if any(adds_to_streak for _, adds_to_streak in judged):
+        if not is_repeat and any(adds_to_streak for _, adds_to_streak in judged):
             self._streak += 1
         self._passed_over.clear()
 
         seems_down = self._streak >= self.breaker.after or self.has_opened
         if self.phase is Phase.PROBING and all_new and self._probes_left > 1:
             self._probes_left -= 1
-        elif seems_down:
+        elif self.phase is Phase.PROBING and is_repeat:
+            self._recover(now)
+        elif seems_down and not is_repeat:
             self._open(now)
 
         charges: list[Charge] = []
@@ -268,6 +286,8 @@ class Circuit:
                 charges.append(Charge.NEVER)
             else:
                 charges.append(charge)
+        if is_repeat and charges == [Charge.NEVER]:
+            self.rest_ends = now + self.breaker.wait
         return charges
 
     def _is_new(self, key: Hashable) -> bool:
@@ -280,20 +300,20 @@ class Circuit:
         first_failed = now if known is None else known.since
         earlier_failures, since = self._failing.pop(key, _Failing(0, first_failed))
         self._failing[key] = _Failing(earlier_failures + 1, since)
-        is_repeat = earlier_failures > 0
+        failed_before = earlier_failures > 0
         if known is None:
-            charge = Charge.NEVER if is_repeat else Charge.UNLESS_LAST
+            charge = Charge.NEVER if failed_before else Charge.UNLESS_LAST
             return charge, True
 
         is_bad = known.bad_during == self._openings
-        if not is_bad and not is_repeat:
+        if not is_bad and not failed_before:
             self._doubtful_failing += 1
         if self._unknown_is_failing:
-            return Charge.NEVER, is_repeat
+            return Charge.NEVER, failed_before
         keeps_failing_alone = earlier_failures > 1 and self._doubtful_failing == 1
         if is_bad or keeps_failing_alone:
             return Charge.ALWAYS, False
-        return Charge.NEVER, is_repeat
+        return Charge.NEVER, failed_before
 
     def _is_overdue(self, key: Hashable, now: float) -> bool:
         """Return whether a message has failed for `Breaker.patience`, while others succeeded or none was tried."""

@@ -6,6 +6,7 @@ with the last of them. Every method but `run` is synchronous, so a call is repor
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Final
 
@@ -113,8 +114,19 @@ class BreakerMember:
         """Report an exception that the breaker matches, and return its decision on each delivery's attempt."""
         self._shared.error = type(error).__name__
         charges = self.circuit.failed(ticket, [*map(self.key, batch)], trio.current_time())
+        if self.circuit.rest_ends > -math.inf:
+            self._throttle.not_before = self._not_before
         self._announce()
         return dict(zip(batch, charges, strict=True))
+
+    def _not_before(self, received: Received[Any]) -> float:
+        """Return the time from which a delivery may start."""
+        circuit = self.circuit
+        if circuit.rest_ends == -math.inf:
+            self._throttle.not_before = None  # A key can be a digest of the body, which takes time.
+        elif circuit.rests(self.key(received)):
+            return circuit.rest_ends
+        return -math.inf
 
     def _announce(self) -> None:
         """Bring every subscription of the breaker up to date, unless the breaker was and still is closed."""

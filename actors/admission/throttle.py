@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from typing import Any
 
 import trio
 
+from links.abc import Received
 from settlement.circuit import Phase
 
 CATCH_UP = 0.01
@@ -28,6 +31,8 @@ class Throttle:
         """Whether the broker discards the queue or its messages while no link is attached, as the latest link says."""
         self.next_start = -math.inf
         """The earliest time at which the rate limit lets another delivery start, on trio's clock."""
+        self.not_before: Callable[[Received[Any]], float] | None = None
+        """While a message rests after a failure, returns the time from which the breaker lets a delivery start."""
         self._admits = True
         self._interval = 0.0 if rate is None else 1 / rate
 
