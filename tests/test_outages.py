@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from actors import BatchSubscription, Subscription, open_runtime
-from actors.events import Recorded
+from actors.events import Degraded, Recorded
 from links.abc import SettlementMode
 from links.testing.conformance.runner import CheckContext, Recorder
 from settlement import Breaker, Policy, RetryAfter
@@ -49,7 +49,7 @@ class Service:
 
     def note_lost_locks(self, event):
         # A delivery that loses its lock is superseded if its ack was already submitted, and unsettled otherwise.
-        # The ledger's totals would excuse too much, because the deliveries that a breaker releases are unsettled too.
+        # The ledger's totals would excuse too much, because they do not say which messages were done.
         match event:
             case Recorded("q", Ended(FinalStatus.SUPERSEDED | FinalStatus.UNSETTLED), deliveries):
                 self.lost_locks += [each.body for each in deliveries if each.body in self.done]
@@ -58,7 +58,7 @@ class Service:
         return max(attempt for call in self.calls for body, attempt in call if body in bodies)
 
 
-async def consume(transport, bodies, service, *, size=1, **options):
+async def consume(transport, bodies, service, *, size=1, observer=None, **options):
     """Run until each message is acknowledged or dead-lettered, and return the bodies of the dead letters."""
     async with transport as harness:
         harness.capabilities = attrs.evolve(harness.capabilities, patience=PATIENCE)
@@ -75,6 +75,7 @@ async def consume(transport, bodies, service, *, size=1, **options):
             service.down_for = min(service.down_for, 16)
         subscriptions = [subscription, context.subscription(broker, dead, dead_letters)]
         observers = [service.note_lost_locks] if source.settles is SettlementMode.ALONE else []
+        observers += [observer] if observer else []
         async with open_runtime(*subscriptions, observers=observers) as runtime:
             await runtime.wait_for("q", acked=len(bodies) - bodies.count(b"bad"), within=PATIENCE)
             await dead_letters.sees(*[b"bad"] * bodies.count(b"bad"))
@@ -101,6 +102,13 @@ async def test_probes_use_no_attempts_of_the_only_two_messages(transport):
     service = Service(OUTAGE + 15)
     assert await consume(transport, [b"a", b"b"], service, breaker=breaker()) == []
     assert service.last_attempt(b"a", b"b") <= 3
+
+
+async def test_the_only_message_neither_opens_the_breaker_nor_uses_its_attempts(transport):
+    service, events = Service(12), []
+    assert await consume(transport, [b"a"], service, breaker=breaker(), observer=events.append) == []
+    assert service.last_attempt(b"a") <= 2
+    assert not any(isinstance(event, Degraded) for event in events)
 
 
 @pytest.mark.costly

@@ -35,6 +35,9 @@ class Backlog:
         self._keys = keys
         self._throttle = throttle or Throttle()
         self._ready: deque[Received[Any]] = deque()
+        self._resting: dict[Received[Any], float] = {}
+        """The deliveries that the breaker holds back while others may start, and until when."""
+        self._rest_timer = trio.CancelScope()
         self._lot = trio.lowlevel.ParkingLot()
         self._max_waking = math.inf if spreads else MAX_WAKING
         self._woken = 0
@@ -43,7 +46,7 @@ class Backlog:
         self.closed = False
 
     def __len__(self) -> int:
-        return len(self._ready) + self.waiting_for_keys
+        return len(self._ready) + len(self._resting) + self.waiting_for_keys
 
     @property
     def waiting_for_keys(self) -> int:
@@ -92,8 +95,21 @@ class Backlog:
 
     def put(self, batch: Iterable[Received[Any]]) -> None:
         """Append deliveries without blocking. Raises `HandlerFailed`."""
-        self._ready.extend(batch if self._keys is None else self._keys.admit(batch))
+        if self._keys is not None:
+            batch = self._keys.admit(batch)
+        if (not_before := self._throttle.not_before) is None:
+            self._ready.extend(batch)
+        else:
+            self._resting |= {received: not_before(received) for received in batch}
+            self._end_rests()
         self.wake()
+
+    def _end_rests(self) -> None:
+        """Queue the resting deliveries whose time has come, and set the timer for the others."""
+        now = trio.current_time()
+        self._ready.extend(received for received, time in self._resting.items() if time <= now)
+        self._resting = {received: time for received, time in self._resting.items() if time > now}
+        self._rest_timer.deadline = min(self._resting.values(), default=math.inf)
 
     def free_keys(self, batch: Sequence[Received[Any]]) -> None:
         """Free the `serial_by` keys of finished deliveries, and queue the next delivery of each key."""
@@ -143,7 +159,8 @@ class Backlog:
 
     def take_all(self) -> list[Received[Any]]:
         """Remove and return all waiting deliveries."""
-        rest = [*self._ready]
+        rest = [*self._resting, *self._ready]
+        self._resting.clear()
         self._ready.clear()
         return rest if self._keys is None else self._keys.withdraw(rest)
 
@@ -154,11 +171,14 @@ class Backlog:
         self.wake()
 
     async def run(self) -> None:
-        """Wake the workers whenever a pause or the breaker changes. Cancellation: no effect."""
+        """Wake the workers whenever a pause or the breaker changes, or a rest ends. Cancellation: no effect."""
         while True:
             changed = self._throttle.changed
+            self._rest_timer = trio.CancelScope()
+            self._end_rests()
             self.wake()
-            await changed.wait()
+            with self._rest_timer:
+                await changed.wait()
 
     def wake(self) -> None:
         """Wake workers for the waiting deliveries."""

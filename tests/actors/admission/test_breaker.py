@@ -275,6 +275,46 @@ async def test_bad_messages_at_the_head_do_not_hold_the_breaker_open(link, bad, 
     assert (len(dead(broker)), service.done) == (bad, [b"good"])
 
 
+@pytest.mark.parametrize("policy", [POLICY, IMMEDIATE], ids=["backoff", "immediate"])
+@pytest.mark.parametrize("options", [{}, {"concurrency": 16}, {"rate": 100}], ids=["serial", "concurrent", "rate"])
+@pytest.mark.parametrize("seconds", [3, 62, 1000])
+async def test_one_bad_message_holds_back_no_other(link, policy, options, seconds, autojump_clock):
+    service, broker, events = Service(), filled(b"bad"), []
+    breaker = Breaker(on=ConnectionError)
+    subscription = Subscription(broker.queue("q"), service.handle, policy=policy, breaker=breaker, **options)
+    async with open_runtime(subscription, observers=[events.append]) as runtime:
+        await trio.sleep(seconds)
+        assert seconds / 10 < len(service.calls) <= 2 + seconds / breaker.wait
+        broker.fill("q", [b"good"])
+        await runtime.wait_for("q", acked=1, within=0.3)
+    assert not any(isinstance(event, Degraded) for event in events)
+
+
+async def test_a_bad_message_that_an_outage_has_left_behind_does_not_keep_the_breaker_open(autojump_clock):
+    service, broker = Service([(0, 500)]), filled(b"bad", b"given up")
+
+    async def handle(delivery):
+        return Drop() if delivery.body == b"given up" and now() > 500 else await service.handle(delivery)
+
+    async with open_runtime(Subscription(broker.queue("q"), handle, breaker=Breaker(ConnectionError))) as runtime:
+        await state_is(runtime, "breaker open")
+        await trio.sleep(HOUR)
+        broker.fill("q", [b"good"])
+        await runtime.wait_for("q", acked=1, within=0.3)
+
+
+@pytest.mark.parametrize("bodies", [[b"a", b"b"], [b"same"] * 20], ids=["two", "identical"])
+async def test_an_outage_opens_the_breaker_and_spares_messages_without_ids(link, bodies, monkeypatch, autojump_clock):
+    monkeypatch.setattr(MemoryQueue, "identify", lambda _self, delivery: delivery.body)  # as on AMQP
+    service, broker = Service([(0, HOUR)]), filled(*bodies)
+    subscription = Subscription(broker.queue("q"), service.handle, policy=POLICY, breaker=Breaker(on=ConnectionError))
+    async with open_runtime(subscription) as runtime:
+        await state_is(runtime, "breaker open")
+        assert now() < 30
+        await empty(broker)
+    assert (service.done, dead(broker)) == (bodies, [])
+
+
 async def test_a_lone_bad_message_is_judged_when_another_succeeds(link, autojump_clock):
     service, broker = Service(), filled(b"bad")
     subscription = Subscription(broker.queue("q"), service.handle, policy=POLICY, breaker=Breaker(on=ConnectionError))
@@ -282,7 +322,7 @@ async def test_a_lone_bad_message_is_judged_when_another_succeeds(link, autojump
         await trio.sleep(HOUR)
         assert dead(broker) == []
         broker.fill("q", [b"good"])
-        await runtime.wait_for("q", acked=1, within=302)
+        await runtime.wait_for("q", acked=1, within=1)
         await empty(broker, within=100)
         assert runtime.health().problems == ()
     assert dead(broker) == [b"bad"]
@@ -330,9 +370,9 @@ async def test_a_probe_has_a_link_with_room_for_one_delivery(autojump_clock):
     )
     async with open_runtime(subscription) as runtime:
         await state_is(runtime, "breaker open")
-        broker.store("q").most_unsettled, released = 0, runtime.ledger("q").unsettled
+        broker.store("q").most_unsettled, released = 0, runtime.ledger("q").released
         await trio.sleep(HOUR - 10)
-        assert (broker.store("q").most_unsettled, runtime.ledger("q").unsettled) == (1, released)
+        assert (broker.store("q").most_unsettled, runtime.ledger("q").released) == (1, released)
 
 
 @pytest.mark.parametrize("pause_at", [0.05, 3, 5.55, 50])
@@ -401,12 +441,12 @@ async def test_a_long_job_does_not_start_on_a_link_that_was_attached_for_a_probe
 
 
 async def test_a_breaker_with_nothing_to_try_stops_reporting_and_opens_again_at_once(autojump_clock):
-    service, broker, events = Service([(0, HOUR)]), filled(b"a"), []
+    service, broker, events = Service([(0, HOUR)]), filled(b"a", b"c"), []
     subscription = Subscription(broker.queue("q"), service.handle, policy=POLICY, breaker=Breaker(OSError, after=2))
     async with open_runtime(subscription, observers=[events.append]) as runtime:
         await state_is(runtime, "breaker open")
         async with open_runtime(Subscription(broker.queue("q"), Service().handle)) as other:
-            await other.wait_for("q", acked=1, within=100)
+            await other.wait_for("q", acked=2, within=100)
         await trio.sleep(700)
         assert (runtime.statistics()["q"].breaker, runtime.health().problems) == ("closed", ())
         assert [event.abandoned for event in events if isinstance(event, Recovered)] == [True]
