@@ -41,7 +41,9 @@ FOLLOWING_SETS: Final = "following job sets"
 
 The check before a closing job's call uses it too, so that a sweep ends that report even if no further call follows.
 """
-_STILL_IN_QUEUE: Final = frozenset({FinalStatus.RETRIED, FinalStatus.DELAYED, FinalStatus.UNSETTLED})
+_STILL_IN_QUEUE: Final = frozenset(
+    {FinalStatus.RETRIED, FinalStatus.DELAYED, FinalStatus.RELEASED, FinalStatus.UNSETTLED}
+)
 Handler: TypeAlias = Callable[[Any], Awaitable[object]]
 
 

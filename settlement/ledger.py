@@ -3,7 +3,7 @@
 Each delivery ends in exactly one final status, so two equations hold::
 
     received = acked + retried + delayed + dropped + dead-lettered
-               + refused + superseded + unsettled + unknown + in flight
+               + refused + superseded + released + unsettled + unknown + in flight
     owed = published + lost + waiting
 
 No term is derived from the others. Arrivals and final statuses are recorded separately, and *in flight* and *waiting*
@@ -29,6 +29,7 @@ class FinalStatus(Enum):
         DEAD_LETTERED: The message was moved to the dead-letter destination.
         REFUSED: The message was settled on arrival (at most once), so its outcome, if it had one, had no effect.
         SUPERSEDED: The lease was lost or the broker took the delivery back. Another consumer may have the message.
+        RELEASED: The delivery only waited for the handler, and was handed back, as in a shutdown or a pause.
         UNSETTLED: The delivery was not settled, so the broker will redeliver the message.
         UNKNOWN: A settlement was sent but not confirmed, so the broker may redeliver the message.
     """
@@ -40,6 +41,7 @@ class FinalStatus(Enum):
     DEAD_LETTERED = "dead-lettered"
     REFUSED = "refused"
     SUPERSEDED = "superseded"
+    RELEASED = "released"
     UNSETTLED = "unsettled"
     UNKNOWN = "unknown"
 
@@ -148,7 +150,8 @@ class Ledger:
         dead_lettered: Deliveries moved to the dead-letter destination.
         refused: At-most-once deliveries whose outcome, if they had one, had no effect.
         superseded: Deliveries whose lease was lost, or that the broker took back.
-        unsettled: Deliveries that ended without a settlement. The broker will redeliver them.
+        released: Deliveries that only waited for the handler, and were handed back, as in a shutdown or a pause.
+        unsettled: Other deliveries that ended without a settlement. The broker will redeliver them.
         unknown: Deliveries whose settlement was sent but not confirmed. The broker may redeliver them.
         in_flight: Deliveries without a final status when the snapshot was taken.
         owed: Copies that had to be published after their originals were settled, with `Copies()` or at most once.
@@ -165,6 +168,7 @@ class Ledger:
     dead_lettered: int = 0
     refused: int = 0
     superseded: int = 0
+    released: int = 0
     unsettled: int = 0
     unknown: int = 0
     in_flight: int = 0

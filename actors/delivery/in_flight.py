@@ -158,7 +158,9 @@ class InFlight:
             if received.lapsed and received in self._states:
                 self._end_without_settlement(FinalStatus.SUPERSEDED, received)
         still_open = [received for received in batch if received in self._states]
-        self.ended(self.default_status, still_open)
+        if self.default_status is FinalStatus.UNSETTLED:  # At most once, a message cannot be handed back.
+            self.ended(FinalStatus.RELEASED, [received for received in still_open if not received.started])
+        self.ended(self.default_status, [received for received in still_open if received in self._states])
         return still_open
 
     def ended(self, status: FinalStatus, batch: Sequence[Received[Any]]) -> None:

@@ -36,7 +36,7 @@ class Totals(NamedTuple):
         return Totals(
             succeeded=min(accepted, ledger.received - failures),
             failed=failures,
-            ended=ledger.received - ledger.in_flight - ledger.unsettled,
+            ended=ledger.received - ledger.in_flight - ledger.released - ledger.unsettled,
             dead_lettered=ledger.dead_lettered,
         )
 

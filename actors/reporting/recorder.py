@@ -46,6 +46,7 @@ CONSEQUENCES = {
     FinalStatus.DEAD_LETTERED: "the message will be dead-lettered",
     FinalStatus.REFUSED: "the message was settled on arrival and will not be redelivered",
     FinalStatus.SUPERSEDED: "the delivery was superseded, so the message may be handled again",
+    FinalStatus.RELEASED: "the message was handed back and will be redelivered",
     FinalStatus.UNSETTLED: "the message stays unsettled and will be redelivered",
     FinalStatus.UNKNOWN: "the result is unknown, so the message may be redelivered",
 }

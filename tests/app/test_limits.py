@@ -87,7 +87,7 @@ class Fleet:
         return max(sum(first <= time < first + 1 for time in times[index:][:500]) for index, first in enumerate(times))
 
     def released(self, job):
-        return sum(runtime.ledger(job.name).unsettled for runtime in self.runtimes)
+        return sum(runtime.ledger(job.name).released for runtime in self.runtimes)
 
     @asynccontextmanager
     async def open(self):
@@ -796,6 +796,37 @@ async def test_a_slow_down_for_each_key_stops_only_that_key(autojump_clock):
         await publish_for_tenants(fleet, 2, 3)
         await trio.sleep(9)
     assert [delivery.message for _, _, delivery in fleet.starts] == [0, 1, 3, 5]
+
+
+@pytest.mark.parametrize("database", [False, True], ids=["memory", "sqlite"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"limited_by": ONE},
+        {"limited_by": Limit("hourly", rate=1 / 3600)},
+        {"limited_by": [Limit("tenant", concurrency=2, per_key=True), ONE]},
+    ],
+    ids=["concurrency", "rate", "keys"],
+)
+async def test_a_shutdown_releases_the_messages_that_only_waited(database, options, tmp_path):
+    app = App(SqlBroker(tmp_path / "queue.db") if database else MemoryBroker())
+    began, may_end = trio.Event(), trio.Event()
+
+    @app.handle(FAIR, concurrency=2, **options)
+    async def handle(_delivery):
+        began.set()
+        await may_end.wait()
+
+    async with app.open(create=True) as runtime:
+        await app.publish_many(FAIR, range(10), key=str)
+        await until(lambda: began.is_set() and runtime.ledger("fair").received > 1)
+        runtime.drain()
+        may_end.set()
+
+    ledger = runtime.ledger("fair")
+    assert (ledger.acked, ledger.released, ledger.unsettled) == (1, ledger.received - 1, 0)
+    async with app.open(consume=False):
+        assert [(job.state, job.attempt) for job in await app.jobs(FAIR).list()] == [("ready", 1)] * 9
 
 
 # --- under app.testing()

@@ -216,12 +216,12 @@ def test_a_signal_drains_and_releases_unstarted_jobs(
 
     assert process.returncode == 0, out
     assert f"{number.name}: draining" in out
-    received, acked, unsettled = (
-        int(re.findall(rf"(\d+) {status}", out)[0]) for status in ("received", "acked", "unsettled")
+    received, acked, released = (
+        int(re.findall(rf"(\d+) {status}", out)[0]) for status in ("received", "acked", "released")
     )
-    assert received == acked + unsettled, out
-    assert unsettled <= CONCURRENCY, out  # claimed, but not yet passed to a handler
-    assert "0 unknown + 0 in flight" in out
+    assert received == acked + released, out
+    assert released <= CONCURRENCY, out  # claimed, but not yet passed to a handler
+    assert "0 unsettled + 0 unknown + 0 in flight" in out
     with closing(sqlite3.connect(tmp_path / "sigterm.db")) as connection:
         assert connection.execute("SELECT count(*) FROM jobs WHERE locked_until IS NOT NULL").fetchone() == (0,)
 

@@ -72,6 +72,10 @@ def _verify_delivery(history: History, record: DeliveryRecord) -> None:
     elif record.status is FinalStatus.SUPERSEDED:
         assert record.taken_back or history.exact, f"superseded but not taken back: {record}"
         assert record.action is None or record.taken_back, f"settled but recorded as superseded: {record}"
+    elif record.status is FinalStatus.RELEASED:
+        assert not record.calls, f"released although it has not only waited: {record}"
+        assert not history.at_most_once, f"released although it was settled on arrival: {record}"
+        assert record.action is None or record.taken_back, f"settled but recorded as released: {record}"
     else:
         assert record.status is (FinalStatus.REFUSED if history.at_most_once else FinalStatus.UNSETTLED), f"{record}"
         assert record.action is None or history.at_most_once or record.taken_back, f"settled but not recorded: {record}"

@@ -342,11 +342,12 @@ class ScenarioRun:
             assert totals.lost == totals.missing == 0
         if scenario.end == "drain" and history.exact:
             for each in history.records:
-                skipped = each.status is FinalStatus.UNSETTLED and not each.calls and each.expected is None
+                skipped = each.status in (FinalStatus.RELEASED, FinalStatus.UNSETTLED)
+                skipped = skipped and not each.calls and each.expected is None
                 assert not skipped or each.returned == "given back", f"not released by the drain: {each}"
         if scenario.end == "natural" or (scenario.end == "drain" and scenario.close_timeout == 5.0):
             assert not [ledger.deliveries for ledger in ledgers if ledger.unknown]
-        if scenario.end != "natural" or any(ledger.unsettled for ledger in ledgers):
+        if scenario.end != "natural" or any(ledger.released or ledger.unsettled for ledger in ledgers):
             return  # interrupted, possibly with data in transit
         assert (totals.duplicates, totals.missing) == (0, 0)
         for ledger in ledgers:

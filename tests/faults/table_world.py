@@ -233,7 +233,7 @@ class TableWorld:
             self.begun.set()
             self.received.update((int(each.id), each.attempt + 1) for each in event.deliveries)
             ended = [ledger.acked, ledger.retried, ledger.delayed, ledger.dropped, ledger.dead_lettered]
-            ended += [ledger.superseded, ledger.unsettled, ledger.unknown]
+            ended += [ledger.superseded, ledger.released, ledger.unsettled, ledger.unknown]
             held = ledger.received - sum(ended)
             if held > self.scenario.most + self.refused_dead_letters:
                 self.violations.append(f"{held} in flight, the limit is {self.scenario.most}")

@@ -48,7 +48,7 @@ def scenario(tracing, spans):
             else:
                 await trio.sleep(kept_for)
             assert len(handler.seen) == 1
-            assert bool(runtime.ledger(name).unsettled) == (kept_for is None)
+            assert bool(runtime.ledger(name).released) == (kept_for is None)
             runtime.resume()
             await handler.wait_for_calls(5)
         attempts = sorted((each.body, each.attempt) for each in handler.seen)

@@ -306,7 +306,7 @@ async def test_drain_nacks_waiting_messages_and_lets_running_handlers_finish(
                 proceed.set()
                 await one.finished()
     ledger = one.ledger("one")
-    assert (ledger.acked, ledger.unsettled, ledger.received) == (20, 50, 70)
+    assert (ledger.acked, ledger.released, ledger.received) == (20, 50, 70)
     assert len(second.seen) == 50
     assert embedded.size(full_name("subscription", name)) == 0
 

@@ -13,7 +13,7 @@ def test_each_final_status_has_a_separate_counter() -> None:
         ledger.enter(Ended(status, count))
 
     assert (ledger.acked, ledger.retried, ledger.delayed, ledger.dropped, ledger.dead_lettered) == (1, 2, 3, 4, 5)
-    assert (ledger.refused, ledger.superseded, ledger.unsettled, ledger.unknown) == (6, 7, 8, 9)
+    assert (ledger.refused, ledger.superseded, ledger.released, ledger.unsettled, ledger.unknown) == (6, 7, 8, 9, 10)
     assert ledger.received == 0
 
 
@@ -84,7 +84,7 @@ def test_a_balance_prints_as_an_equation() -> None:
 
     assert str(ledger.deliveries) == (
         "3 received = 2 acked + 0 retried + 0 delayed + 0 dropped + 0 dead-lettered + 0 refused + 0 superseded"
-        " + 1 unsettled + 0 unknown + 0 in flight"
+        " + 0 released + 1 unsettled + 0 unknown + 0 in flight"
     )
     assert str(ledger.copies) == "2 owed = 1 published + 0 lost + 0 waiting  (does not balance: 2 ≠ 1)"
 
@@ -98,6 +98,7 @@ def test_final_status_values_are_stable() -> None:
         "dead-lettered",
         "refused",
         "superseded",
+        "released",
         "unsettled",
         "unknown",
     ]

@@ -72,7 +72,8 @@ class Log:
         assert not self.violations, self.violations[:5]
         ledger = runtime.ledger(name)
         assert ledger.balanced, ledger.deliveries
-        assert ledger.received == ledger.acked + ledger.unsettled + ledger.unknown == self.received.total()
+        assert ledger.received == self.received.total()
+        assert ledger.received == ledger.acked + ledger.released + ledger.unsettled + ledger.unknown
         assert ledger.in_flight == 0
         assert set(self.handled) == set(self.received) == set(bodies)
         for body, statuses in self.final_statuses.items():
@@ -80,7 +81,9 @@ class Log:
             assert statuses.count(FinalStatus.ACKED) or FinalStatus.UNKNOWN in statuses, (
                 f"{body!r} is neither acked nor unknown: {statuses}"
             )
-            allowed_repeats = statuses.count(FinalStatus.UNSETTLED) + statuses.count(FinalStatus.UNKNOWN)
+            allowed_repeats = sum(
+                map(statuses.count, (FinalStatus.RELEASED, FinalStatus.UNSETTLED, FinalStatus.UNKNOWN))
+            )
             assert self.received[body] - 1 <= allowed_repeats, (
                 f"{body!r} was received {self.received[body]} times: {statuses}"
             )

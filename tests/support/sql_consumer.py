@@ -104,7 +104,7 @@ async def _main(options: Mapping[str, Any]) -> None:
 
 
 def _summarize(ledger: Ledger) -> dict[str, Any]:
-    names = ("received", "acked", "retried", "delayed", "superseded", "unsettled", "unknown")
+    names = ("received", "acked", "retried", "delayed", "superseded", "released", "unsettled", "unknown")
     return {"balanced": ledger.balanced, **{name: getattr(ledger, name) for name in names}}
 
 

@@ -83,7 +83,8 @@ async def test_a_delivery_waiting_for_capacity_stays_unsettled_after_the_grace_p
     ) as runtime:
         await trio.sleep(5.0)
     ledger = runtime.ledger("q")
-    assert (ledger.received, ledger.delayed, ledger.unsettled) == (5, 2, 3)
+    assert (ledger.received, ledger.delayed, ledger.released + ledger.unsettled) == (5, 2, 3)
+    assert ledger.unsettled == min(concurrency, 3)
     assert (ledger.owed, ledger.published, ledger.lost) == (2, 2, 0)
 
 

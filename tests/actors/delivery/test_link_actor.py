@@ -52,7 +52,7 @@ async def test_a_link_recovers_from_a_failure_with_many_deliveries_in_flight(
             assert runtime.statistics()["q"].restarts == 1
         ledger = runtime.ledger("q")
         assert ledger.acked == 50
-        assert ledger.received == 50 + ledger.unsettled + ledger.unknown
+        assert ledger.received == 50 + ledger.released + ledger.unsettled + ledger.unknown
 
 
 @pytest.mark.parametrize("draining", [False, True])

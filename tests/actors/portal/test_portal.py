@@ -249,7 +249,7 @@ def test_a_call_that_a_blocked_loop_never_began_uses_no_attempt(broker, ending, 
     def observe(event):
         if "asyncio loop is blocked" in str(portal.runtime.health().problems):
             reported.set()
-        if portal.runtime.ledger("jobs").unsettled + portal.runtime.ledger("jobs").delayed:
+        if portal.runtime.ledger("jobs").released + portal.runtime.ledger("jobs").delayed:
             returned.set()
 
     policy = Policy(max_attempts=2, dead_letter="dead")

@@ -30,7 +30,7 @@ async def test_all_links_reattach_after_a_connection_failure(autojump_clock: Clo
     for name in "abc":
         ledger = runtime.ledger(name)
         assert ledger.acked == 5
-        assert ledger.received == 5 + ledger.unsettled + ledger.unknown
+        assert ledger.received == 5 + ledger.released + ledger.unsettled + ledger.unknown
 
 
 @pytest.mark.slow

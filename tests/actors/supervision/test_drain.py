@@ -68,8 +68,8 @@ async def test_unstarted_deliveries_are_released_immediately(autojump_clock: Clo
         runtime.drain()
         await trio.testing.wait_all_tasks_blocked()
         assert sorted(queue.released) == numbered(4)[1:]
-        assert ledger_counts(runtime.ledger("q")) == {"received": 4, "unsettled": 3, "in_flight": 1}
-    assert ledger_counts(runtime.ledger("q")) == {"received": 4, "unsettled": 3, "acked": 1}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 4, "released": 3, "in_flight": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 4, "released": 3, "acked": 1}
 
 
 async def test_a_released_delivery_uses_no_attempt(autojump_clock: Clock) -> None:
@@ -106,7 +106,7 @@ async def test_handlers_are_cancelled_after_the_grace_period(autojump_clock: Clo
     async with open_runtime(Subscription(queue, answers(taking=HANGS), concurrency=2), grace=7.0) as runtime:
         await trio.sleep(1.0)
     assert trio.current_time() == 8.0
-    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "unsettled": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "released": 1, "unsettled": 2}
     assert stored(broker, "q") == numbered(3)
 
 
@@ -118,7 +118,7 @@ async def test_a_zero_grace_period_still_completes_pending_settlements(autojump_
         Subscription(broker.queue("q", limit=2), answers(taking=1.0), concurrency=1), grace=0.0
     ) as runtime:
         await trio.sleep(2.0)
-    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "acked": 1, "unsettled": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "acked": 1, "released": 1}
 
 
 async def test_settlements_may_finish_after_the_grace_period(autojump_clock: Clock) -> None:
@@ -294,7 +294,7 @@ async def test_a_batch_that_is_still_filling_is_released(autojump_clock: Clock) 
         await trio.sleep(1.0)
     assert trio.current_time() == 1.0
     assert sorted(queue.released) == numbered(3)
-    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "unsettled": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "released": 3}
 
 
 async def test_a_handler_may_start_a_drain_and_still_settle(autojump_clock: Clock) -> None:
@@ -318,7 +318,7 @@ async def test_cancellation_ends_a_drain_immediately(autojump_clock: Clock) -> N
         async with open_runtime(Subscription(broker.queue("q"), answers(taking=60.0)), grace=600.0) as runtime:
             await trio.sleep(1.0)
     assert trio.current_time() == 5.0
-    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "unsettled": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "released": 1, "unsettled": 1}
 
 
 @pytest.mark.slow

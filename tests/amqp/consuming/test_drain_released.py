@@ -65,7 +65,7 @@ async def test_drain_releases_queued_deliveries_while_a_handler_is_running(backe
             resume.set()
             await runtime.finished()
     assert sent_states(backend.trace) == [RELEASED] * 3 + [ACCEPTED]
-    assert (runtime.ledger(name).acked, runtime.ledger(name).unsettled) == (1, 3)
+    assert (runtime.ledger(name).acked, runtime.ledger(name).released) == (1, 3)
     async with broker.connect():
         assert sorted((each.body, each.attempt) for each in await take(broker, name, 3)) == [
             (body, 1) for body in (b"b", b"c", b"d")

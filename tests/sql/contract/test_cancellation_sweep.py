@@ -132,7 +132,9 @@ class Run:
         for row in rows:
             assert row.get("locked_until") is None
             statuses = self.statuses[row["payload"]]
-            assert row["attempt"] > len(statuses) - statuses.count(FinalStatus.UNSETTLED)
+            assert row["attempt"] > len(statuses) - sum(
+                map(statuses.count, (FinalStatus.RELEASED, FinalStatus.UNSETTLED))
+            )
 
 
 @backends("sqlite", "postgres")
