@@ -149,9 +149,9 @@ async def test_concurrent_calls_share_round_trips(site, monkeypatch, kind):
     broker = site.broker()
     jobs = broker.publisher(await site.create(WORK))
     async with broker.connect():
-        await together([call_for(jobs, "unique", f"k{n}", n, b"old") for n in range(0, 100, 2)])
+        await together([call_for(jobs, "unique", f"k{n}", b"old") for n in range(0, 100, 2)])
         trips = [record_calls(monkeypatch, session, each) for each in ("execute", "pipeline", "batch")]
-        await together([call_for(jobs, kind, f"k{n}", n, b"new") for n in range(100)])
+        await together([call_for(jobs, kind, f"k{n}", b"new") for n in range(100)])
         assert sum(map(len, trips)) < 50
 
 

@@ -701,7 +701,7 @@ async def test_latin_1_database_delivers_utf_8_and_rejects_unencodable_text(enco
     async with open_link(queue) as link:
         publisher = broker_of(queue).publisher(table)
         await publisher.publish("ö".encode(), {"ü": "€".encode()})
-        tables.run("UPDATE jobs SET id = 'ä'")
+        tables.run("UPDATE jobs SET id = chr(228)")
         with pytest.raises(PublishNotAccepted, match="LATIN1"):
             await publisher.publish("€".encode())
         (received,) = await link.receive(2)
