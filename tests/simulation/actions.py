@@ -58,7 +58,7 @@ ONLY_WITHOUT_INBOX = {"size", "wait", "isolate"}
 ONLY_WITHOUT_KEYS = {*ONLY_WITHOUT_INBOX, "alone"}
 """So does `serial_by`, which also refuses a connection per delivery."""
 ONLY_WITH_JOBS = {"job", "schedule"}
-ONLY_WITH_OUTAGES = {"cut_off", "of_app"}
+ONLY_WITH_OUTAGES = {"cut_off"}
 ONLY_WITH_LIMITS = {*LIMITS, "fair", "tenants", "slows", "deploy", "stop_limits", "slow_limits"}
 ONLY_WITH_SETS = {"open_set", "delete_jobs", "run_now", "cancel_set"}
 SETS = ("x", "y", "z")
@@ -216,7 +216,6 @@ async def open_set(world: World, step: Any) -> None:
     within=(None, None, 8, 50),
     keys=(0, 1, 2, 2, 5),
     schedule=(False, True, True),
-    of_app=(False, True),
     fair=(False, True),
     tenant=(None, None, None, None, *NUMBERS),
     vendor=(None, None, None, *NUMBERS),

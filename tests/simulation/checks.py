@@ -419,9 +419,9 @@ def a_runtime_stops_only_for_a_reason(world: World, worker: Worker) -> None:
 
 
 @check("exit")
-def one_broken_job_does_not_stop_an_app(world: World, worker: Worker) -> None:
-    """A running app gives up only if none of its jobs works, and it drains first."""
-    if worker.options.of_app and worker.error and any(each.visits for each in worker.consumers):
+def one_broken_queue_does_not_stop_a_runtime(world: World, worker: Worker) -> None:
+    """A runtime that has started gives up only if none of its subscriptions works, and it drains first."""
+    if worker.error and any(each.visits for each in worker.consumers):
         assert worker.drained < math.inf, f"{worker.name} raised {worker.error!r} without a drain"
         for consumer in worker.consumers:
             is_broken = world.troubled(consumer.queue, worker.process, worker.drained - RECOVERY)
@@ -487,15 +487,11 @@ def lost_its_batch(world: World, visit: Visit) -> bool:
 
 @check("end")
 def only_failures_use_up_attempts(world: World) -> None:
-    """Apart from failures and faults, only a drain that cancels a handler before its last attempt counts one."""
+    """Only a failure or a fault counts an attempt. A drain that cancels a handler gives it back."""
     for visit in (visit for message in world.messages.values() for visit in message.visits):
         if isinstance(visit.end, Returned) and visit.end.counted and not was_hit(world, visit):
-            drained = visit.consumer is not None and visit.ended >= visit.consumer.worker.drained
-            cancelled = drained and visit.started is not None and visit.attempt < world.max_attempts
             failed = visit.result not in (None, "ack", "drop", "skipped", "postponed")
-            assert cancelled or failed or lost_its_batch(world, visit), (
-                f"{visit} was counted at {visit.ended:g} s: {visit.end.why}"
-            )
+            assert failed or lost_its_batch(world, visit), f"{visit} was counted at {visit.ended:g} s: {visit.end.why}"
 
 
 def was_settled_unless_drained(visit: Visit) -> bool:

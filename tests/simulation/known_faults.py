@@ -118,7 +118,7 @@ UNRELEASED = {
         ("start", {"process": 1}),
         ("cut_off", {"seconds": 900, "then": 100}),
         ("pause", {"then": 2, "ticks": 3}),
-        ("start", {"worker": 2, "queues": "ab", "limit": 3, "lease": 60, "patient": True, "of_app": True}),
+        ("start", {"worker": 2, "queues": "ab", "limit": 3, "lease": 60, "patient": True}),
         ("resume", {"worker": 2, "then": 20}),
         ("publish", {"count": 3, "result": "crash", "process": 0, "then": 20}),
         ("publish", {"then": 700}),

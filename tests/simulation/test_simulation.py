@@ -44,7 +44,7 @@ FULL_WITH_JOBS = 10
 SEEDS_WITH_JOBS = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_JOBS, long=2000)))
 FULL_WITH_OUTAGES = 15
 SEEDS_WITH_OUTAGES = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_OUTAGES, long=1000)))
-FULL_WITH_LIMITS = (18, 26, 32, 56, 59, 129, 133, 137, 152, 156, 175, 184)
+FULL_WITH_LIMITS = (18, 26, 32, 5, 51, 56, 133, 152, 156, 175, 184, 199)
 """These few make every choice that concerns limits."""
 SEEDS_WITH_LIMITS = chosen("SETTLEMENT_SEED", sized(fast=FULL_WITH_LIMITS[:3], full=FULL_WITH_LIMITS, long=range(1000)))
 FULL_WITH_SETS = (106, 120, 135, 13, 19, 33, 49, 103, 108, 127, 146, 154, 162)
@@ -266,13 +266,20 @@ def test_a_suspect_is_handled_although_its_key_has_a_slow_rate(monkeypatch: pyte
     assert play(History(0, 1, steps)) is None
 
 
-def test_an_app_that_one_job_stops_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    check = "one_broken_job_does_not_stop_an_app"
-    start = ("start", {"queues": "ab", "of_app": True, "then": 2})
+def test_a_runtime_that_one_queue_stops_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    check = "one_broken_queue_does_not_stop_a_runtime"
+    start = ("start", {"queues": "ab", "then": 2})
     history = History(0, 3, [("publish", {}), start, ("refuse_link", {"seconds": 900, "then": 4000})])
     assert play(history) is None
     monkeypatch.setattr("actors.running_subscription.RunningSubscription.is_exhausted", True)
     assert play(history, [check]).check == check
+
+
+def test_a_drain_that_uses_an_attempt_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    history = History(0, 3, [("publish", {"seconds": 1000}), ("start", {"then": 2}), ("drain", {"then": 100})])
+    assert play(history) is None
+    monkeypatch.setattr("actors.delivery.in_flight.InFlight.spare", lambda *_: None)
+    assert play(history).check == "only_failures_use_up_attempts"
 
 
 PLANTED_IN_JOBS = {

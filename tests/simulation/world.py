@@ -198,7 +198,7 @@ class Worker:
     began: float = attrs.Factory(now)
     drained: float = math.inf
     gave_up: bool = False
-    """Whether it has begun a drain that nobody asked for, as an app does before it raises `LinkGaveUp`."""
+    """Whether it has begun a drain that nobody asked for, as it does before it raises `LinkGaveUp`."""
     ended: float = math.inf
     error: BaseException | None = None
     health: Health = attrs.field(init=False)
@@ -511,8 +511,8 @@ class World:
             process = consumer.worker.process
             limits = {"after": 3, "wait": 2, "max_wait": MAX_WAIT, "patience": 10**9}
             common["breaker"] = process.breaker = process.breaker or settlement.Breaker(ServiceError, **limits)
-        if options.isolate and options.size > 1:
-            common["isolate_failures"] = True
+        if not options.isolate and options.size > 1 and HAS_STATES:
+            common["isolate_failures"] = False
         if options.keys:
             common["serial_by"] = lambda delivery: consumer.key_of(delivery.body)
 
@@ -523,8 +523,6 @@ class World:
             return (await self._handle(consumer, [delivery]))[0]
 
         kind = BatchSubscription if options.size > 1 else Subscription
-        if options.of_app:
-            kind = type("Job", (kind, actors.subscription.OfJob), {})
         if consumer.limits:
             from tests.simulation.limits import limited  # noqa: PLC0415 -- known_faults.py runs on a release without it
 
