@@ -19,7 +19,8 @@ are never trusted. The invariants are:
    once. At concurrency 1, handlers run in arrival order; if the broker acknowledges settlements, a handler starts only
    after the previous delivery has a final status or its settlement was not applied. Neither that nor the limit on
    deliveries applies to one that waits for a publish while its own broker is slow to confirm.
-6. The attempt grows with each call, a retry copy carries its original's attempt, and the retry limit holds.
+6. The attempt grows with each call, except after a drain's cancellation or a failed batch whose deliveries are handled
+   again alone. A retry copy carries its original's attempt, and the retry limit holds.
 7. A settlement that was not applied is retried after 1 s, doubling up to 60 s, without calling the handler again.
 8. A delivery is superseded if and only if its lease expired or the peer took it back.
 """
@@ -50,7 +51,7 @@ from settlement.ledger import Ended, FinalStatus, Ledger, Took
 from settlement.outcomes import DeadLetter, Outcome
 from settlement.plans import Plan, Publish, Wait
 from settlement.policy import Policy
-from tests.faults.oracle import INTERRUPTED, Action, Call, Ending, Expectation, Rules, is_interrupted
+from tests.faults.oracle import INTERRUPTED, Action, BackedOff, Call, Ending, Expectation, Rules, is_interrupted
 
 __all__ = ["SETTLED", "Consumer", "DeliveryRecord", "History", "checked_in_flight"]
 
@@ -108,6 +109,9 @@ class DeliveryRecord:
     notice: object = None
     status: FinalStatus | None = None
     calls: int = 0
+    """The handler calls that it was part of, apart from that of a batch that was split."""
+    split: bool = False
+    """Whether its batch has failed, so that it must be handled alone."""
     ended_at: float | None = None
 
     @property
@@ -202,7 +206,7 @@ class History(ABC):
         record = self.present[message]
         self.check(record.action is None and not record.returned, f"returned twice, or after it was settled: {record}")
         overdue = record.by is not None and trio.current_time() >= record.by.until - 1e-6
-        spared = (record.ending is INTERRUPTED or overdue) and record.attempt >= (record.rules.max_attempts or math.inf)
+        spared = record.ending is INTERRUPTED or overdue
         self.check(
             spent or spared or not record.calls or record.taken_back,
             f"handled, but not counted as an attempt: {record}",
@@ -234,7 +238,7 @@ class History(ABC):
 
         def patched_decide(outcome: Outcome | DeadLetter, delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
             plan: Plan[Any] = decide(outcome, delivery, policy)
-            self.on_decided(self.find(delivery), plan)
+            self.on_decided(self.find(delivery), outcome, plan)
             return plan
 
         source.decide = patched_decide
@@ -286,7 +290,7 @@ class History(ABC):
     def on_received(self, record: DeliveryRecord, delivery: Delivery[Any]) -> None:  # noqa: B027 -- optional hook
         """Check the delivery's attempt number by the transport's rules."""
 
-    def on_decided(self, record: DeliveryRecord, plan: Plan[Any]) -> None:
+    def on_decided(self, record: DeliveryRecord, outcome: Outcome, plan: Plan[Any]) -> None:
         """Check that a plan follows a handler result, is made once and matches the rules."""
         self.check(record.expected is None, f"decided twice: {record}")
         rules = record.rules
@@ -295,6 +299,9 @@ class History(ABC):
             record.ending = DeadLetter()  # by crash isolation
         elif rules.undecodable(record.name):
             record.ending = rules.on_undecodable
+        elif isinstance(record.ending, BackedOff):
+            self.check(record.ending.allows(outcome, record.attempt), f"{outcome} is no backoff: {record}")
+            record.ending = outcome
         if not isinstance(record.ending, Outcome | DeadLetter):
             self.check(False, f"decided without a handler result: {record}")
             return
@@ -347,6 +354,7 @@ class History(ABC):
             consumer.last = records
         for record in records:
             record.calls += 1
+            self.check(not record.split or len(records) == 1, f"not handled alone after its batch failed: {record}")
             self.check(
                 record.by is consumer and record.calls == 1 and record.status is None, f"handler called: {record}"
             )
@@ -366,6 +374,8 @@ class History(ABC):
             now = trio.current_time()
             for record, ending in zip(records, consumer.rules.endings(call), strict=True):
                 record.ending = ending
+                if ending is None:
+                    record.calls, record.split, consumer.last = 0, True, []
                 due = min(consumer.until, now if record.ended_at is None else record.ended_at)
                 self.check(now <= due + 1e-6, f"the handler ran {now - due:g} s past its deadline: {record}")
 

@@ -6,10 +6,10 @@ from collections import Counter
 
 import attrs
 
-from settlement import DeadLetter, Outcome
+from settlement import Outcome
 from settlement.ledger import FinalStatus
 from tests.faults.history import SETTLED, Consumer, DeliveryRecord, History
-from tests.faults.oracle import Action
+from tests.faults.oracle import Action, BackedOff
 
 __all__ = ["Totals", "verify"]
 
@@ -56,7 +56,7 @@ def _verify_delivery(history: History, record: DeliveryRecord) -> None:
         return
     expected = record.expected
     assert record.status is not None, f"no final status: {record}"
-    if not record.by.size and isinstance(record.ending, Outcome | DeadLetter):
+    if not record.by.size and isinstance(record.ending, Outcome | BackedOff):
         assert expected is not None, f"no plan for the handler's result: {record}"
     if record.status in SETTLED:
         assert expected is not None, f"{record.status} without a plan: {record}"

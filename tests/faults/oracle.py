@@ -16,7 +16,17 @@ import trio
 from settlement import Ack, DeadLetter, Drop, FailFast, Retry, RetryAfter
 from settlement.ledger import FinalStatus
 
-__all__ = ["INTERRUPTED", "Action", "Call", "Ending", "Expectation", "Interrupted", "Rules", "is_interrupted"]
+__all__ = [
+    "INTERRUPTED",
+    "Action",
+    "BackedOff",
+    "Call",
+    "Ending",
+    "Expectation",
+    "Interrupted",
+    "Rules",
+    "is_interrupted",
+]
 
 
 class Interrupted:
@@ -26,8 +36,18 @@ class Interrupted:
         return "interrupted"
 
 
+@attrs.frozen
+class BackedOff:
+    """The default action for an exception. Its delay has jitter, so the model knows only its range."""
+
+    def allows(self, outcome: object, attempt: int) -> bool:
+        """Return whether this is a retry after 5 s, doubled at each attempt up to 10 minutes, less up to a half."""
+        longest = min(5 * 2 ** (attempt - 1), 600)
+        return isinstance(outcome, RetryAfter) and outcome.counted and longest / 2 <= outcome.delay <= longest
+
+
 INTERRUPTED = Interrupted()
-Ending: TypeAlias = Ack | Retry | RetryAfter | Drop | DeadLetter | FailFast | Interrupted
+Ending: TypeAlias = Ack | Retry | RetryAfter | Drop | DeadLetter | FailFast | BackedOff | Interrupted
 
 
 class Action(Enum):
@@ -89,27 +109,31 @@ class Rules:
     on_undecodable: Ending = Drop()
     limited: bool = False
     """Whether the handler has a time limit (`within`)."""
+    isolates: bool = True
+    """The option `isolate_failures`."""
 
     def undecodable(self, body: bytes) -> bool:
         """Return whether the body must never reach a handler."""
         return self.bad is not None and body.startswith(self.bad)
 
-    def endings(self, call: Call) -> Sequence[Ending]:
-        """Return the result of the call for each of its deliveries."""
-        count, result = call.count, call.result
+    def endings(self, call: Call) -> Sequence[Ending | None]:
+        """Return the result of the call for each of its deliveries, or None for one that is handled again alone."""
+        count, result, failure = call.count, call.result, call.failure
         if call.interrupted:
             return [INTERRUPTED] * count
-        if call.failure is not None:
-            return [self._failed(call.failure)] * count
-        if not isinstance(result, list):
-            return [self._ending(result)] * count
-        results = cast("list[object]", result)
-        return [self._ending(each) for each in [*results, *[Retry()] * count][:count]]
+        results = cast("list[object]", result) if isinstance(result, list) else [result] * count
+        if len(results) != count:
+            failure = TypeError()
+        if failure is not None:
+            return [None if self.isolates and count > 1 else self._failed(failure)] * count
+        return [self._ending(each) for each in results]
 
     def _ending(self, result: object) -> Ending:
         if result is None:
             return Ack()
-        return result if isinstance(result, Ack | Retry | RetryAfter | Drop) else self._failed(TypeError())
+        if isinstance(result, Ack | Retry | RetryAfter | Drop):
+            return result
+        return DeadLetter() if self.dead else FailFast()  # The handler ran to its end, so it is not called again.
 
     def _failed(self, error: BaseException) -> Ending:
         """Apply the failure policy.
@@ -120,7 +144,7 @@ class Rules:
         if found is None:
             found = self.on_error
         if found is None:
-            found = FailFast() if self.max_attempts is None and not self.dead else Retry()
+            found = FailFast() if self.max_attempts is None and not self.dead else BackedOff()
         ending: Ending = found
         return ending
 

@@ -106,10 +106,12 @@ class ScenarioRun:
             bad=b"bad" if scenario.decoding else None,
             on_undecodable=undecodable,
             limited=scenario.within is not None,
+            isolates=scenario.isolate_failures,
         )
+        nowhere = None if scenario.max_attempts is None else Drop()
         policy = Policy(
             max_attempts=scenario.max_attempts,
-            dead_letter=self.world.dead(remote=scenario.dead == "remote") if dead_letters else None,
+            dead_letter=self.world.dead(remote=scenario.dead == "remote") if dead_letters else nowhere,
             on_error=scenario.on_error,  # type: ignore[arg-type]
             on_undecodable=undecodable,
             failures={ZeroDivisionError: Drop()},
@@ -123,6 +125,7 @@ class ScenarioRun:
             options["decode"] = decode
         if scenario.size:
             many = partial(self.handle_many, consumer, client)
+            options["isolate_failures"] = scenario.isolate_failures
             return BatchSubscription(source, many, size=scenario.size, wait=0.05, **options)
         return Subscription(source, partial(self.handle_one, consumer, client), **options)
 
@@ -142,8 +145,8 @@ class ScenarioRun:
             match self.rng.randrange(4):
                 case 0:
                     call.result = first
-                case 1:
-                    call.result = [first] * max(0, len(deliveries) - self.rng.randrange(2))
+                case 1 if not self.finishing:  # Too few outcomes fail the call.
+                    call.result = [first] * (len(deliveries) - self.rng.randrange(2))
                 case _:
                     call.result = [first, *[self.outcome() for _ in deliveries[1:]]]
         return call.result
@@ -200,7 +203,8 @@ class ScenarioRun:
             raise ExceptionGroup("both", [HandlerError("one"), ZeroDivisionError("two")])
         if failing < 0.09:
             return 1 / 0
-        if failing < 0.10:
+        # Without a dead-letter destination this stops the runtime, which only a scenario with `FailFast` expects.
+        if failing < 0.10 and (scenario.dead != "none" or isinstance(scenario.on_error, FailFast)):
             return "no outcome"
         return self.outcome()
 

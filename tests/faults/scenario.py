@@ -24,7 +24,7 @@ class Scenario:
     within: float | None
     max_attempts: int | None
     dead: str
-    """The dead-letter destination: `none`, `local` or `remote`."""
+    """The dead-letter destination: `none`, `local` or `remote`. With none, the retry limit drops messages."""
     on_error: object
     decoding: bool
     subscriptions: int
@@ -40,6 +40,7 @@ class Scenario:
     end_at: float
     grace: float
     close_timeout: float
+    isolate_failures: bool
 
     @property
     def fault_free(self) -> bool:
@@ -80,4 +81,5 @@ def draw(rng: Random, world: type[World]) -> Scenario:
         end_at=rng.uniform(0, span),
         grace=choice([0.0, 1.0, 15.0]),
         close_timeout=choice([1.0, 5.0]),
+        isolate_failures=choice([True, False]),
     )
