@@ -31,13 +31,13 @@ SILENCERS = {
 
 
 def unsafe():
-    return Subscription(MemoryBroker().queue("orders"), ack, policy=Policy(max_attempts=3))
+    return Subscription(MemoryBroker().queue("orders"), ack, policy=Policy(dead_letter="dead"))
 
 
 @pytest.mark.parametrize("how", SILENCERS)
 async def test_the_findings_do_not_depend_on_the_logging_configuration(how, monkeypatch, caplog):
     expected, level = await check(unsafe()), log.level
-    assert [each.level for each in expected] == ["warning", "warning"]
+    assert [each.level for each in expected] == ["warning"]
     log.warning("audible")
     try:
         SILENCERS[how](monkeypatch)

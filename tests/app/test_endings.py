@@ -355,7 +355,8 @@ def test_a_real_signal_that_interrupts_a_handler_ends_the_program(loop, number, 
     assert done.returncode != 0
 
 
-@pytest.mark.parametrize(("level", "lease", "acked"), [("job", "kept", 1), ("job", "lost", 0), ("plain", "kept", 0)])
+@pytest.mark.parametrize(("lease", "acked"), [("kept", 1), ("lost", 0)])
+@pytest.mark.parametrize("level", ["job", "plain"])
 async def test_a_thread_that_outlasts_a_drain_by_minutes_counts_while_its_job_is_ours(level, lease, acked, mock_clock):
     began = trio.Event()
     may_end = threading.Event()

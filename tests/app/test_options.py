@@ -704,9 +704,17 @@ async def lets_a_batch_fill():
 
 
 @row("handle.isolate_failures")
-async def spares_the_rest_of_a_failed_batch():
+async def can_fail_a_batch_as_a_whole():
     app = App(MemoryBroker())
-    batches = batches_of(app, size=2, max_attempts=1, isolate_failures=True)
+    batches = batches_of(app, size=2, max_attempts=1, isolate_failures=False)
+    await run_with(app, 1, -2)
+    assert batches == [[1, -2]]
+    assert bodies(app.broker, "numbers.dead") == [b"1", b"-2"]
+
+
+async def test_by_default_the_rest_of_a_failed_batch_is_spared(autojump_clock):
+    app = App(MemoryBroker())
+    batches = batches_of(app, size=2, max_attempts=1)
     await run_with(app, 1, -2)
     assert batches == [[1, -2], [1], [-2]]
     assert bodies(app.broker, "numbers.dead") == [b"-2"]
