@@ -31,7 +31,7 @@ import trio
 from actors import Subscription, connected, in_thread, open_runtime
 from links.amqp import AmqpBroker, EmbeddedBroker
 from links.sql import Outbox, OutboxTable, SqlBroker
-from settlement import Ack, Delivery, FailFast, Outcome, Policy
+from settlement import Ack, Delivery, Outcome
 
 SALES = 40
 KILLED_AT = 17
@@ -102,10 +102,7 @@ async def warehouse(path: Path, url: str) -> int:
             count: int = connection.execute("SELECT count(*) FROM outbox WHERE processed_at IS NULL").fetchone()[0]
             return count
 
-    policy = Policy(on_error=FailFast(), on_undecodable=FailFast())  # on any failure, stop and keep the message
-    service = Subscription(
-        amqp.queue("orders"), outbox.tracked(ship, consumer="warehouse"), name="warehouse", policy=policy
-    )
+    service = Subscription(amqp.queue("orders"), outbox.tracked(ship, consumer="warehouse"), name="warehouse")
     async with connected(outbox.broker), open_runtime(service) as runtime:
         with trio.move_on_after(TIMEOUT):
             await runtime.wait_until(lambda: count_unprocessed() == 0)  # a record is marked before its Ack

@@ -26,7 +26,7 @@ import trio
 
 from actors import Subscription, open_runtime
 from links.sql import RowLock, SqlBroker, Table, insert, transaction
-from settlement import Ack, Delivery, FailFast, Outcome, Policy, Retry
+from settlement import Ack, Delivery, Outcome, Retry
 
 SALES = 40
 RETRIED_PIECES = 3
@@ -94,8 +94,7 @@ async def ship(delivery: Delivery[dict[str, Any]]) -> Outcome:
 async def serve(url: str, sold: int) -> int:
     """Run the service until every order is shipped, and return the number of acknowledged orders."""
     queue = SqlBroker(url).queue(ORDERS, claim=RowLock())
-    policy = Policy(on_error=FailFast(), on_undecodable=FailFast())  # on any failure, stop and keep the message
-    service = Subscription(queue, ship, name="shipping", concurrency=4, policy=policy)
+    service = Subscription(queue, ship, name="shipping", concurrency=4)
     async with open_runtime(service) as runtime:
         with trio.move_on_after(30):
             await runtime.wait_for("shipping", acked=sold)

@@ -32,7 +32,7 @@ from examples.payment_service import worker
 from examples.payment_service.consumer import Transfer
 from examples.payment_service.servers import BROKERS, DATABASES, Accounts, CannotRun, Queues, open_queues, step
 from links.errors import LinkError
-from settlement import Delivery, FailFast, Policy
+from settlement import Delivery
 
 OPENING_BALANCES = dict.fromkeys(range(1, 21), 1_000_000)
 """Cents by account. There are few accounts, so that transfers compete for the same rows. Overdrafts are allowed."""
@@ -82,9 +82,8 @@ class Workers:
 
     async def run(self, queues: Queues, patience: float) -> bool:
         """Work until the queue is empty. Return False if no further message is finished for `patience` seconds."""
-        policy = Policy(on_error=FailFast(), on_undecodable=FailFast())
         async with (
-            open_runtime(Subscription(queues.dead, self._record_dead_letter, policy=policy)),
+            open_runtime(Subscription(queues.dead, self._record_dead_letter)),
             trio.open_nursery() as nursery,
         ):
             for _ in range(WORKERS):

@@ -25,7 +25,7 @@ import trio
 from actors import Runtime, Subscription
 from actors.admin import depth
 from links.sql import SqlBroker, Table
-from settlement import Ack, Delivery, FailFast, Outcome, Policy
+from settlement import Ack, Delivery, Outcome
 
 JOBS = Table.standard("jobs")
 
@@ -58,8 +58,7 @@ async def run(folder: Path) -> int:
     async with broker.connect():
         queued = (await depth(broker.queue(JOBS))).ready or 0
         await broker.publisher(JOBS).publish_many([b"job"] * (300 - queued))
-    policy = Policy(on_error=FailFast(), on_undecodable=FailFast())  # on any failure, stop and keep the message
-    jobs = Subscription(broker.queue(JOBS), work, policy=policy, concurrency=4)
+    jobs = Subscription(broker.queue(JOBS), work, concurrency=4)
     runtime = Runtime(jobs, grace=15.0, close_timeout=5.0)
     async with trio.open_nursery() as nursery:
         await nursery.start(runtime.run)

@@ -18,7 +18,7 @@ from typing import Any
 from actors import Subscription, from_json
 from links.abc import Source
 from links.sql import Inbox, InboxTable, SqlBroker, SqlConnection, transaction
-from settlement import Backoff, Delivery, Hold, Outcome, Policy
+from settlement import Delivery, Hold, Outcome, Policy
 
 QUEUE, DEAD = "example-payments", "example-payments-dead"
 INBOX = InboxTable.standard("example_payments_inbox")
@@ -65,7 +65,7 @@ def booking_handler(database: SqlBroker) -> Handler:
 def subscribe(source: Source[Any], handler: Handler) -> Subscription[Transfer]:
     """Subscribe to the transfers. One that is invalid or keeps failing goes to the dead-letter queue."""
     # A crash costs every message in flight an attempt, so the limit leaves room for several.
-    policy = Policy(max_attempts=10, dead_letter=DEAD, on_error=Backoff())
+    policy = Policy(max_attempts=10, dead_letter=DEAD)
     # Each running handler needs one of the database's `pool_size` connections, 10 by default.
     return Subscription(source, handler, decode=from_json(Transfer), policy=policy, concurrency=8)
 
