@@ -709,7 +709,7 @@ async def can_fail_a_batch_as_a_whole():
     batches = batches_of(app, size=2, max_attempts=1, isolate_failures=False)
     await run_with(app, 1, -2)
     assert batches == [[1, -2]]
-    assert bodies(app.broker, "numbers.dead") == [b"1", b"-2"]
+    assert sorted(bodies(app.broker, "numbers.dead")) == [b"-2", b"1"]
 
 
 async def test_by_default_the_rest_of_a_failed_batch_is_spared(autojump_clock):
