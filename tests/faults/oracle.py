@@ -123,7 +123,9 @@ class Rules:
             return [INTERRUPTED] * count
         results = cast("list[object]", result) if isinstance(result, list) else [result] * count
         if len(results) != count:
-            failure = TypeError()
+            if all(isinstance(each, Ack | Retry | RetryAfter | Drop | None) for each in results):
+                failure = TypeError()
+            results = [result] * count  # A list of other values is the result of the whole batch's work.
         if failure is not None:
             return [None if self.isolates and count > 1 else self._failed(failure)] * count
         return [self._ending(each) for each in results]
