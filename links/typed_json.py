@@ -23,9 +23,9 @@ import re
 import sys
 import typing
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, time
 from enum import Enum
 from functools import lru_cache, partial
 from itertools import chain
@@ -441,6 +441,10 @@ def _compare(sent: Any, received: Any, generic: _Dump | None = None) -> None:
     if names is not None or kind in (list, dict):
         received_kind, _ = _layout(_class(received))
         compares_parts = kind is received_kind
+    if _loses_a_zone(sent, kind):
+        raise _RoundTripError(
+            "has a time with a named zone, which JSON cannot hold; send the zone in a field of its own"
+        )
     if compares_parts:
         ours = _parts(sent)
         theirs = _parts(received)
@@ -489,6 +493,8 @@ def _same_in_bulk(sent: list[Any], received: list[Any], seen: set[int]) -> bool:
         return _same_members(sent, received, seen)
     kind, names = _layout(classes[0])
     if names is None:
+        if (kind is set or issubclass(kind, time)) and _has_zoned_time(sent):
+            return False
         return kind not in (list, dict) and all(map(_equal, sent, received))
     columns = zip(_columns(sent, names), _columns(received, names), strict=True)
     return all(_same_in_bulk(ours, theirs, seen) for ours, theirs in columns)
@@ -503,7 +509,8 @@ def _same_members(sent: list[Any], received: list[Any], seen: set[int]) -> bool:
     if list(map(len, sent)) != list(map(len, received)):
         return False
     if isinstance(sent[0], dict):
-        if _joined(sent) != _joined(received):  # Iterating over dicts yields their keys.
+        keys = _joined(sent)
+        if keys != _joined(received) or _has_zoned_time(keys):
             return False
         sent = list(map(_DICT_VALUES, sent))
         received = list(map(_DICT_VALUES, received))
@@ -549,6 +556,24 @@ def _equal(sent: Any, received: Any) -> bool:
             return bool(equal.all())
         return bool(equal or (sent != sent and received != received))  # noqa: PLR0124 -- NaN
     return False
+
+
+def _loses_a_zone(sent: Any, kind: type) -> bool:
+    """Return whether a value is a `time` with a named zone, or has one in its keys or in the members of a set.
+
+    Without a date such a zone has no offset, so the time is written as a naive one, and is even equal to that.
+    """
+    if kind is dict or kind is set:
+        return _has_zoned_time(sent)
+    return isinstance(sent, time) and sent.tzinfo is not None and sent.utcoffset() is None
+
+
+def _has_zoned_time(values: Collection[Any]) -> bool:
+    if _SCALARS.issuperset(map(type, values)):
+        return False
+    return any(
+        _loses_a_zone(each, _layout(_class(each))[0]) or _has_zoned_time(_parts(each).values()) for each in values
+    )
 
 
 def _is_validated_default(model: Any, name: str, received: object) -> bool:

@@ -2,7 +2,7 @@
 
 import sys
 from dataclasses import dataclass, make_dataclass
-from datetime import date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -65,6 +65,32 @@ async def test_a_subclass_of_a_plain_type_is_sent_as_that_type(plain, special):
     assert to_json(model([special])) == body
     received = await as_handled(model, model([special]))
     assert type(received.values[0]) is type(plain)
+
+
+@dataclass(frozen=True)
+class Opening:
+    at: time
+
+
+@pytest.mark.parametrize("adapt", [lambda model: model, pydantic.TypeAdapter], ids=["msgspec", "pydantic"])
+@pytest.mark.parametrize(
+    ("model", "around"),
+    [
+        (time, lambda at: at),
+        (Opening, Opening),
+        (list[Opening], lambda at: [Opening(at)] * 20),
+        (set[time], lambda at: {at}),
+        (list[frozenset[Opening]], lambda at: [frozenset({Opening(at)})] * 20),
+        (dict[time, int], lambda at: {at: 1}),
+        (list[dict[time, int]], lambda at: [{at: 1} for _ in range(20)]),
+    ],
+)
+async def test_a_time_is_refused_only_if_it_would_lose_its_zone(model, around, adapt):
+    with pytest.raises(TypeError, match="named zone"):
+        await as_handled(adapt(model), around(time(9, tzinfo=ZoneInfo("Europe/Berlin"))))
+    for zone in (None, ZoneInfo("UTC"), timezone(timedelta(hours=2))):
+        message = around(time(9, tzinfo=zone))
+        assert await as_handled(adapt(model), message) == message
 
 
 def test_a_subclass_that_differs_from_its_plain_value_is_refused():

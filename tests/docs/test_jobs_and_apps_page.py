@@ -11,7 +11,6 @@ import sys
 import textwrap
 from contextlib import closing
 from datetime import time
-from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
@@ -124,11 +123,10 @@ async def test_what_a_message_loses():
         blocked: bool = False
         _note: str = ""
 
-    sent = Shop(opens=time(9, tzinfo=ZoneInfo("Europe/Berlin")))
+    sent = Shop(opens=time(9))
     sent._note = "private"
     received = await as_handled(sent)
 
-    assert received.opens.tzinfo is None
     assert received._note == ""
     assert received.model_fields_set == {"opens", "blocked"}
 
