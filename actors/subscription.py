@@ -15,6 +15,7 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar, overload
 import attrs
 
 from links.abc import LimitStore, Publisher, SettlementMode, Source
+from links.job_format.codec import is_job_decoder
 from settlement.breaker import Breaker
 from settlement.callables import argument_problem, signature_of, sync_call_problem
 from settlement.delivery import Delivery
@@ -358,13 +359,13 @@ def records_failures(subscription: AnySubscription) -> bool:
 
 
 def takes_headers(decode: Callable[..., object] | None) -> bool:
-    """Return whether a decoder, which is known to be valid, requires the headers as its second argument.
+    """Return whether a decoder, which is known to be valid, is given the headers as its second argument.
 
     A decorator may supply arguments itself, so behind one that takes any, the parameter must be named `headers`.
     """
     if decode is None or argument_problem(decode, "message", "headers"):
         return False
-    if argument_problem(decode, "message"):
+    if is_job_decoder(decode) or argument_problem(decode, "message"):
         return True
     with contextlib.suppress(TypeError, ValueError):  # many built-in functions have no signature
         parameters = [*signature_of(decode).parameters.values()]

@@ -1683,9 +1683,9 @@ class TestedQueues(ABC):
         """Return whether more than `held` messages of a queue are claimed, or could be claimed now."""
 
     @abstractmethod
-    async def read(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
-        """Return the bodies of a queue's ready and then its delayed messages, or with a policy its dead letters."""
+    async def read(self, source: Source[Any], dead_letters: Policy | None) -> list[OutgoingMessage]:
+        """Return a queue's ready and then its delayed messages, or with a policy its dead letters."""
 
     @abstractmethod
-    def read_blocking(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
+    def read_blocking(self, source: Source[Any], dead_letters: Policy | None) -> list[OutgoingMessage]:
         """Do what `read` does, from any thread, even while that blocks the broker's event loop."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Mapping
 from typing import Any, Final, Generic, TypeVar, overload
 
 from links.abc import Broker, JobTable, Source
-from links.typed_json import encoder_for, from_json
+from links.job_format.codec import JobCodec, merged_headers
+from settlement.delivery import NO_HEADERS
 from settlement.sets import SetRoles
 
 T = TypeVar("T")
@@ -28,7 +30,8 @@ class Job(Generic[T]):
             letter, but not with `dead_`. In a database, it must differ from the names of your own tables. SQLite
             ignores its case.
         model: The type of the messages; anything that `from_json` accepts.
-        lax: Whether to accept values of another JSON type, such as `"2"` for an `int`.
+        lax: Whether to accept values of another JSON type, such as `"2"` for an `int`, and a message that has
+            both an unknown and a missing field, which otherwise shows that a field was renamed.
         unique_key: Whether messages can have unique keys, which schedules, `replace` and `cancel` need.
         priority: Whether messages can have priorities.
         ordered: Whether messages with the same `key` are handled in order, one at a time.
@@ -45,7 +48,8 @@ class Job(Generic[T]):
     Attributes:
         name: The job's name, which is also the name of its subscription.
         model: The type of the messages.
-        decode: Converts a body to a message, and raises `ValueError` if it is invalid.
+        decode: Converts a body to a message, and raises `ValueError` if it is invalid. Given the headers too, as it is
+            in a subscription, it notices a renamed field, and restores which of a pydantic model's fields are set.
         broker: The job's own broker or that of its source, or None.
         source: The job's own source, or None.
         options: Those of `unique_key`, `priority`, `ordered`, `fair`, `member`, `closing` and `table` that are set.
@@ -175,10 +179,10 @@ class Job(Generic[T]):
         self._set_roles = _roles_of(self.options, source)
         self.broker = broker if source is None else source.broker
         try:
-            self.decode = from_json(model, lax=lax)
+            self._codec = JobCodec(name, model, lax=lax, has_headers=_has_headers(table, source))
         except TypeError as error:
             raise TypeError(f"job {name!r}: {error}") from error.__cause__
-        self._encode = encoder_for(model, self.decode)
+        self.decode: Callable[..., T] = self._codec.decode
 
     def __repr__(self) -> str:
         return f"<Job {self.name!r}>"
@@ -196,9 +200,9 @@ class Job(Generic[T]):
             TypeError: The message has the wrong type, or would not reach the handler unchanged.
         """
         try:
-            return self._encode(message)
+            return self._codec.encode(message)
         except TypeError as error:
-            raise TypeError(f"job {self.name!r}: {error}; nothing was published") from None
+            raise _refusal(self, error) from None
 
     def to_sqlalchemy(self, metadata: Any) -> Any:
         """Add the job's queue and dead-letter tables to a `sqlalchemy.MetaData`; see `links.sql.Table.to_sqlalchemy`.
@@ -213,6 +217,26 @@ class Job(Generic[T]):
 
         table, _ = place_of(self)
         return table.to_sqlalchemy(metadata)
+
+
+def encoded(job: Job[T], message: T, headers: Mapping[str, bytes] = NO_HEADERS) -> tuple[bytes, Mapping[str, bytes]]:
+    """Internal. Return a message's body, and `headers` with those that describe the body. Raises `TypeError`."""
+    codec = job._codec  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    try:
+        body = codec.encode(message)
+        return body, merged_headers(headers, codec.headers_for(message, body))
+    except TypeError as error:
+        raise _refusal(job, error) from None
+
+
+def _refusal(job: Job[Any], error: TypeError) -> TypeError:
+    return TypeError(f"job {job.name!r}: {error}; nothing was published")
+
+
+def _has_headers(table: object, source: Source[Any] | None) -> bool:
+    if source is not None:
+        return source.has_headers
+    return not isinstance(table, JobTable) or table.headers is not None
 
 
 def set_roles(job: Job[Any]) -> SetRoles:

@@ -4,7 +4,7 @@ Both libraries can write JSON that is undecodable or changes a value, which only
 therefore makes a *round trip*: it decodes the body again, and compares the result with the message part by part. A
 *part* is a field of a model, a value of a mapping, or a member of another container. Any difference is a `TypeError`,
 which names the part but not its value. A container may change its class within its *kind*, as a tuple does when it
-arrives as a list; see `_layout`.
+arrives as a list; see `layout_of`.
 
 A job declares its type, so `encoder_for` uses the job's decoder. `to_json` has no declared type, so it decodes each
 value by its own class, and goes through plain containers to find those values. It does not check the keys of a plain
@@ -108,7 +108,7 @@ def from_json(model: object, *, lax: bool = False) -> Callable[[object], Any]:
     """
     name = _name(model)
     try:
-        return _pydantic_decoder(model, lax) if _is_pydantic_type(model) else _msgspec_decoder(model, name, lax)
+        return _pydantic_decoder(model, lax) if is_pydantic_type(model) else _msgspec_decoder(model, name, lax)
     except (TypeError, NameError) as error:
         raise TypeError(f"from_json() cannot decode {name}: {error}") from error
 
@@ -145,14 +145,14 @@ def to_json(message: object) -> bytes:
 
 def encoder_for(model: object, decode: _Decode) -> _Dump:
     """Create the encoder of a job, which raises `TypeError` for a message that `decode` would not give back."""
-    if _is_pydantic_type(model):  # a type such as list[Order] may have serializers that its values do not know
-        dump: _Dump = partial(_adapter(model).dump_json, by_alias=True, round_trip=True, warnings=False)
+    if is_pydantic_type(model):  # a type such as list[Order] may have serializers that its values do not know
+        dump: _Dump = partial(pydantic_adapter(model).dump_json, by_alias=True, round_trip=True, warnings=False)
     else:
         dump = _msgspec_encoder()
 
     required: type = object
     if isinstance(model, type):
-        kind, names = _layout(model)
+        kind, names = layout_of(model)
         if names is not None:
             required = kind
 
@@ -186,12 +186,12 @@ def _dump_pydantic(message: object) -> bytes:
     return cast("bytes", sys.modules["pydantic_core"].to_json(message, by_alias=True, round_trip=True))
 
 
-def _is_pydantic_type(model: object) -> bool:
+def is_pydantic_type(model: object) -> bool:
     """Return whether an annotation, or one of its arguments, is something that only pydantic validates."""
     return (
         (isinstance(model, type) and hasattr(model, "__pydantic_validator__"))
         or getattr(model, "__module__", "").partition(".")[0] in ("pydantic", "annotated_types")
-        or any(map(_is_pydantic_type, typing.get_args(model)))
+        or any(map(is_pydantic_type, typing.get_args(model)))
         or (_is_alias(model) and _has_pydantic_class(model, []))
     )
 
@@ -216,7 +216,7 @@ def _has_pydantic_class(model: Any, seen: list[object]) -> bool:
         if alias not in seen:
             seen.append(alias)
             parts = (*parts, alias.__value__)
-    elif isinstance(origin or model, type) and _is_pydantic_type(origin or model):
+    elif isinstance(origin or model, type) and is_pydantic_type(origin or model):
         return True
     return any(_has_pydantic_class(part, seen) for part in parts)
 
@@ -232,7 +232,8 @@ def _has_pydantic_value(value: object) -> bool:
     return any(_has_pydantic_value(getattr(value, field.name, None)) for field in fields)
 
 
-def _adapter(model: Any) -> Any:
+def pydantic_adapter(model: Any) -> Any:
+    """Return the `TypeAdapter` of a type. Raises `TypeError` if pydantic cannot make one."""
     pydantic = importlib.import_module("pydantic")
     try:
         adapter = model if isinstance(model, pydantic.TypeAdapter) else pydantic.TypeAdapter(model)
@@ -245,7 +246,7 @@ def _adapter(model: Any) -> Any:
 
 def _pydantic_decoder(model: Any, lax: bool) -> Callable[[object], Any]:
     pydantic = importlib.import_module("pydantic")
-    adapter = _adapter(model)
+    adapter = pydantic_adapter(model)
     strict = False if lax else None
 
     def decode(message: object) -> Any:
@@ -275,7 +276,7 @@ def _msgspec_decoder(model: object, name: str, lax: bool) -> Callable[[object], 
         raise TypeError(f"{str(error).removesuffix('.')}. {_OTHER_TYPES}") from error
     for node in _type_nodes(msgspec.inspect.type_info(model), set()):
         cls = getattr(node, "cls", None)
-        if _is_pydantic_type(cls):
+        if is_pydantic_type(cls):
             raise _MixedError(f"it contains the pydantic type {cls!r}; pass pydantic.TypeAdapter({name}) instead")
         # While freezegun is active, `msgspec.inspect` does not recognize the classes of `datetime`.
         if isinstance(node, msgspec.inspect.CustomType) and cls is not object and _full_name(cls) not in _BASE_TYPES:
@@ -403,7 +404,7 @@ def _check_undeclared(value: object, dump: _Dump, body: bytes | None = None) -> 
 @lru_cache(maxsize=1024)
 def _own_decoder(cls: Any, pydantic: bool) -> tuple[_Decode | None, bool]:
     """Return a class's decoder, if it has one, and whether the class lacks type arguments, for which `Any` is used."""
-    kind, _ = _layout(cls)
+    kind, _ = layout_of(cls)
     is_named_tuple = hasattr(cls, "_fields")
     if kind in (list, dict, set) and not is_named_tuple:
         return None, False
@@ -431,23 +432,25 @@ def _compare(sent: Any, received: Any, generic: _Dump | None = None) -> None:
             if generic(sent) == generic(received):
                 _check_undeclared(sent, generic)
                 return
+    if generic is None and _same_scalar_fields(sent, received):
+        return
     if generic is None and _class(sent) in _CONTAINERS and len(sent) >= _BULK_FROM:
         with suppress(Exception):  # such as for a field that is not set; the comparison below decides
             if _same_in_bulk([sent], [received], set()):
                 return
 
-    kind, names = _layout(_class(sent))
+    kind, names = layout_of(_class(sent))
     compares_parts = False
     if names is not None or kind in (list, dict):
-        received_kind, _ = _layout(_class(received))
+        received_kind, _ = layout_of(_class(received))
         compares_parts = kind is received_kind
     if _loses_a_zone(sent, kind):
         raise _RoundTripError(
             "has a time with a named zone, which JSON cannot hold; send the zone in a field of its own"
         )
     if compares_parts:
-        ours = _parts(sent)
-        theirs = _parts(received)
+        ours = parts_of(sent)
+        theirs = parts_of(received)
         for key, part in ours.items():
             other = theirs.get(key, _MISSING)
             if type(part) is type(other) and type(part) in _EXACT and part == other:  # only for speed
@@ -475,6 +478,20 @@ def _compare(sent: Any, received: Any, generic: _Dump | None = None) -> None:
     )
 
 
+def _same_scalar_fields(sent: Any, received: Any) -> bool:
+    """Quickly compare two models that have only scalar fields, as most do. False proves nothing."""
+    cls = _class(sent)
+    names = layout_of(cls)[1]
+    if names is None or cls is not type(received) or hasattr(sent, "__pydantic_extra__"):
+        return False
+    for name in names:
+        ours: Any = getattr(sent, name, _MISSING)
+        theirs = getattr(received, name, _MISSING)
+        if type(ours) not in _SCALARS or type(ours) is not type(theirs) or ours != theirs:
+            return False
+    return True
+
+
 def _same_in_bulk(sent: list[Any], received: list[Any], seen: set[int]) -> bool:
     """Compare sent values with their decoded forms quickly. True means that all match, but False proves nothing.
 
@@ -491,7 +508,7 @@ def _same_in_bulk(sent: list[Any], received: list[Any], seen: set[int]) -> bool:
         return all(_same_in_bulk(_of_class(cls, sent), _of_class(cls, received), seen) for cls in distinct)
     if classes[0] in _CONTAINERS:
         return _same_members(sent, received, seen)
-    kind, names = _layout(classes[0])
+    kind, names = layout_of(classes[0])
     if names is None:
         if (kind is set or issubclass(kind, time)) and _has_zoned_time(sent):
             return False
@@ -543,7 +560,7 @@ def _equal(sent: Any, received: Any) -> bool:
             return True
         if isinstance(sent, datetime):  # in an hour that the clocks repeat, times in different zones are never ==
             return not sent - received
-        kind, _ = _layout(cls)
+        kind, _ = layout_of(cls)
         if kind is set and sent != received:  # its members may have no __eq__
             unmatched = list(received - sent)
             for member in sent - received:
@@ -572,7 +589,7 @@ def _has_zoned_time(values: Collection[Any]) -> bool:
     if _SCALARS.issuperset(map(type, values)):
         return False
     return any(
-        _loses_a_zone(each, _layout(_class(each))[0]) or _has_zoned_time(_parts(each).values()) for each in values
+        _loses_a_zone(each, layout_of(_class(each))[0]) or _has_zoned_time(parts_of(each).values()) for each in values
     )
 
 
@@ -596,7 +613,7 @@ def _is_same(sent: object, received: object) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _layout(cls: Any) -> tuple[type, tuple[str, ...] | None]:
+def layout_of(cls: Any) -> tuple[type, tuple[str, ...] | None]:
     """Return the class that a value must still have after decoding, and its field names if it is a model, or None.
 
     All mappings count as `dict`, lists, tuples and deques as `list`, and sets and frozensets as `set`.
@@ -614,9 +631,9 @@ def _layout(cls: Any) -> tuple[type, tuple[str, ...] | None]:
     return cls, None
 
 
-def _parts(value: Any) -> Mapping[Any, Any]:
+def parts_of(value: Any) -> Mapping[Any, Any]:
     """Return a model's fields by name, or a container's members by key or position. Other values have no parts."""
-    kind, names = _layout(_class(value))
+    kind, names = layout_of(_class(value))
     if names is None:
         if kind is dict:
             mapping: Mapping[Any, Any] = value
@@ -631,8 +648,8 @@ def _parts(value: Any) -> Mapping[Any, Any]:
 
 def _each_part(value: object, check: Callable[[object], object]) -> None:
     """Call `check` with each field or member of a value, and add its place to the path of any `_RoundTripError`."""
-    kind, _ = _layout(_class(value))
-    for key, part in _parts(value).items():
+    kind, _ = layout_of(_class(value))
+    for key, part in parts_of(value).items():
         try:
             if part is not _MISSING:
                 check(part)

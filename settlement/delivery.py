@@ -100,12 +100,12 @@ def new_delivery(  # noqa: PLR0917 -- keywords would cost more than setting the 
     return delivery
 
 
-def decoded(delivery: Delivery[Any], message: T) -> Delivery[T]:
-    """Return a copy of a delivery that has the decoded `message`."""
+def decoded(delivery: Delivery[Any], message: T, headers: Mapping[str, bytes]) -> Delivery[T]:
+    """Return a copy of a delivery that has the decoded `message`, and the `headers` that its handler sees."""
     return new_delivery(
         delivery.body,
         message,
-        delivery.headers,
+        headers,
         delivery.attempt,
         delivery.redelivery_count,
         delivery.source,

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 BASE = {"trio", "attrs", "settlement", "links.errors", "links.base"}
 SHARED = BASE | {"links.abc", "links.job", "links.runtime", "links.either_loop", "links.typed_json"}
-SHARED |= {"links.local_limits"}
+SHARED |= {"links.job_format", "links.local_limits"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "settlement": {"attrs"},
     "actors.app.app": SHARED | {"actors", "links.memory.MemoryBroker"},
@@ -30,7 +30,8 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "links.abc": BASE,
     "links.due_times": {"settlement", "links.abc"},
     "links.either_loop": BASE | {"links.abc"},
-    "links.job": {"settlement", "links.typed_json", "links.abc", "links.sql.tables.jobs.place_of"},
+    "links.job_format": {"attrs", "settlement", "links.typed_json"},
+    "links.job": {"settlement", "links.job_format", "links.abc", "links.sql.tables.jobs.place_of"},
     "links.local_limits": {"trio", "settlement", "links.abc"},
     "links.runtime": {"links.abc"},
     "links.storing_publisher": {"trio", "settlement", "links.abc", "links.errors"},

@@ -47,7 +47,8 @@ from actors.subscription import AnySubscription, BatchSubscription, Middleware, 
 from links.abc import Broker, LimitTables, PauseTable, Publisher, PublisherWithOptions
 from links.either_loop import call_under_trio, current_loop
 from links.errors import NotConnected
-from links.job import Job, set_roles
+from links.job import Job, encoded, set_roles
+from links.job_format.codec import merged_headers
 from links.runtime import resources_of
 from settlement.breaker import Breaker
 from settlement.callables import sync_call_problem
@@ -550,7 +551,7 @@ class App(Generic[S]):
             job.name, set_roles(job), member_of=member_of, after=after, is_delayed=is_delayed, unique_key=unique_key
         )
         service, publisher = self._publisher(job, [*options])
-        body = job.encode(message)
+        body, headers = encoded(job, message, headers)
         if member_of is not None:
             options["member_of"] = member_of
 
@@ -608,13 +609,16 @@ class App(Generic[S]):
                 f"job {job.name!r}: publish_many() takes a list of messages, and as key= a function of a message; "
                 "nothing was published"
             )
-        encoded = [(job.encode(each), None if key is None else key(each)) for each in messages]
+        prepared = [(encoded(job, each), None if key is None else key(each)) for each in messages]
 
         async def send() -> None:
             with self._sending(publisher, headers) as sent:
-                self._describe_sending(count=len(encoded))
+                self._describe_sending(count=len(prepared))
                 await publisher.publish_many(
-                    [OutgoingMessage(body, sent, its_key, member_of=member_of) for body, its_key in encoded]
+                    [
+                        OutgoingMessage(body, merged_headers(sent, own), its_key, member_of=member_of)
+                        for (body, own), its_key in prepared
+                    ]
                 )
 
         return _publication("publish_many", job, partial(service.call, send))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Mapping
-from datetime import datetime
 from typing import Any, Final, cast
 
 import attrs
@@ -14,7 +13,7 @@ from actors.app.limiting import placed_limits
 from actors.app.placement import Placement, check_options
 from actors.app.signatures import HandlerOptions
 from actors.calling.app_functions import Loop, scheduled_on_asyncio
-from actors.schedules.schedule import Schedule
+from actors.schedules.schedule import JobSchedule, Schedule
 from actors.subscription import NO_LIMITS, AnySubscription, BatchSubscription, Limiting, Subscription
 from links.abc import DEFAULT_LIMITS, Broker, LimitStore, SchedulingPublisher
 from links.job import Job, set_roles
@@ -202,7 +201,6 @@ class DeclaredSchedule:
     def build(self, placement: Placement) -> Schedule:
         """Make the schedule. Raises `ValueError` and `TypeError`."""
         job = self.job
-        message = self.message
         publisher = placement.queue(self.job).publisher
         if set_roles(job).closing:
             raise ValueError(
@@ -212,12 +210,7 @@ class DeclaredSchedule:
         if "priority" in self.options:
             needed.append("priority")
         check_message_options(job, publisher.broker, needed)
-
-        def body(tick: datetime) -> bytes:
-            return job.encode(message(tick))
-
-        content = body if callable(message) else job.encode(message)
-        return Schedule(self.name, self.when, publisher, content, **self.options)
+        return JobSchedule(self.name, self.when, publisher, job, self.message, **self.options)
 
 
 def check_message_options(job: Job[Any], broker: Broker, options: list[str]) -> None:

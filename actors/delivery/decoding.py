@@ -12,7 +12,9 @@ from actors.calling.event_loops import name_remedy
 from actors.errors import HandlerCrashed, HandlerFailed
 from actors.subscription import AnySubscription, takes_headers
 from links.abc import Received
+from links.job_format.codec import is_job_decoder
 from settlement.delivery import Delivery, decoded
+from settlement.fields_header import FIELDS_HEADER, HandlerHeaders
 
 _MAKE_SYNCHRONOUS: Final = "make {} synchronous, and await in the handler instead"
 
@@ -26,6 +28,7 @@ class Decoder:
         self._counts_crashes = counts_crashes
         self._decode: Callable[..., Any] | None = subscription.decode
         self._with_headers = takes_headers(self._decode)
+        self._is_of_job = is_job_decoder(self._decode)
         self._last_attempt = self._policy.max_attempts or math.inf
 
     def is_suspect(self, delivery: Delivery[Any]) -> bool:
@@ -46,9 +49,10 @@ class Decoder:
             return received.unreadable
         if decode is None:
             return delivery
+        headers = delivery.headers
         try:
             if self._with_headers:
-                message = copy_context().run(decode, delivery.message, delivery.headers)
+                message = copy_context().run(decode, delivery.message, headers)
             else:
                 message = copy_context().run(decode, delivery.message)
         except Exception as error:  # noqa: BLE001 -- the policy handles any exception
@@ -56,7 +60,9 @@ class Decoder:
             return error
         if type(message) is CoroutineType:
             self.refuse_coroutine(message, "decode", "message", delivery)
-        return decoded(delivery, message)
+        if self._is_of_job and FIELDS_HEADER in headers:
+            headers = HandlerHeaders(headers)
+        return decoded(delivery, message, headers)
 
     def refuse_coroutine(self, result: Any, function: str, wanted: str, delivery: Delivery[Any]) -> NoReturn:
         """Raise `HandlerFailed`, because `decode` or `serial_by` has returned a coroutine.

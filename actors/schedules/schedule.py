@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from actors.schedules.cron import Cron
 from actors.subscription import is_async
 from links.abc import Publisher, SchedulingPublisher
+from links.job import Job, encoded
 from settlement.callables import argument_problem
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, check_unique_key
 from settlement.outcomes import Duration, seconds
@@ -141,6 +142,27 @@ class Schedule:
         """
         body = self._body(tick.astimezone(self._zone)) if callable(self._body) else self._body
         return OutgoingMessage(body, self._message.headers, priority=self._message.priority)
+
+
+class JobSchedule(Schedule):
+    """Internal. A schedule that publishes a job's `message`, or the result of calling that with the tick."""
+
+    def __init__(
+        self, name: str, when: str | Duration, target: Publisher, job: Job[Any], message: Any, **options: Any
+    ) -> None:
+        super().__init__(name, when, target, **options)
+        self._job = job
+        self._make: Callable[[datetime], object] | None = message if callable(message) else None
+        if self._make is None:
+            self._message = self._encoded(message)
+
+    def message(self, tick: datetime) -> OutgoingMessage:
+        """Make the message of a tick, whose headers can depend on its content."""
+        return self._message if self._make is None else self._encoded(self._make(tick.astimezone(self._zone)))
+
+    def _encoded(self, message: object) -> OutgoingMessage:
+        body, headers = encoded(self._job, message, self._message.headers)
+        return OutgoingMessage(body, headers, priority=self._message.priority)
 
 
 def doubt_about(schedule: Schedule) -> str | None:

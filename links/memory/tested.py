@@ -12,7 +12,7 @@ import trio
 from links.abc import Source, TestedQueues
 from links.memory.source import key_limit_of
 from links.memory.store import StoringBroker
-from settlement.delivery import Delivery
+from settlement.delivery import Delivery, OutgoingMessage
 from settlement.policy import Policy
 
 # ruff: noqa: D102 -- the base class describes them
@@ -42,22 +42,25 @@ class TestedStores(TestedQueues):
         store = self._broker.store(source.name)
         return store.unsettled > held or store.can_start(key_limit_of(source))
 
-    async def read(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
-        return self._bodies(source, dead_letters)
+    async def read(self, source: Source[Any], dead_letters: Policy | None) -> list[OutgoingMessage]:
+        return self._messages(source, dead_letters)
 
-    def read_blocking(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
+    def read_blocking(self, source: Source[Any], dead_letters: Policy | None) -> list[OutgoingMessage]:
         token = self._broker.opened_in_run
         if token is not None and not trio.lowlevel.in_trio_run():
             # The broker's thread could otherwise move a message while it is being looked for.
             with suppress(trio.RunFinishedError):
-                return trio.from_thread.run_sync(self._bodies, source, dead_letters, trio_token=token)
-        return self._bodies(source, dead_letters)
+                return trio.from_thread.run_sync(self._messages, source, dead_letters, trio_token=token)
+        return self._messages(source, dead_letters)
 
-    def _bodies(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
+    def _messages(self, source: Source[Any], dead_letters: Policy | None) -> list[OutgoingMessage]:
         if dead_letters is not None:
             dead = self._broker.store(str(dead_letters.dead_letter)).ready()
-            return [message.body for message in sorted(dead, key=lambda message: message.number)]
+            return [
+                OutgoingMessage(message.body, message.headers)
+                for message in sorted(dead, key=lambda message: message.number)
+            ]
         store = self._broker.store(source.name)
         ready = store.ready()
         delayed = [message for *_, message in sorted(store.delayed)]
-        return [message.body for message in (*ready, *delayed)]
+        return [OutgoingMessage(message.body, message.headers) for message in (*ready, *delayed)]

@@ -185,10 +185,8 @@ def test_the_changes_of_a_type_that_the_manual_calls_silent():
         height: int
         width: int
 
-    run = make_dataclass("Run", [("dry_run", bool)])
     upload = make_dataclass("Upload", [("data", bytes)])
 
-    assert as_waiting(run(dry_run=True), make_dataclass("Run", [("simulate", bool, False)])).simulate is False
     assert as_waiting(Old(width=1, height=2), Reordered).width == 2
     assert as_waiting(upload(b"a"), pydantic.create_model("Upload", data=(bytes, ...))).data == b"YQ=="
     assert as_waiting(upload(b"a"), pydantic.TypeAdapter(upload)).data == b"YQ=="

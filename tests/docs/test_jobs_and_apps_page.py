@@ -15,7 +15,6 @@ from datetime import time
 import pydantic
 import pytest
 import trio
-from pydantic.alias_generators import to_camel
 
 from actors import App, Job
 from links.memory import MemoryBroker
@@ -27,7 +26,7 @@ from tests.support.waiting import block_until
 
 PAGE = Page("jobs-and-apps")
 FIRST = PAGE.blocks("python")[0]
-PARTIAL_UPDATE, PUBLISHING = PAGE.blocks("py")
+[PUBLISHING] = PAGE.blocks("py")
 
 
 def test_the_first_program_has_at_most_20_lines_and_4_names_of_ours():
@@ -128,21 +127,4 @@ async def test_what_a_message_loses():
     received = await as_handled(sent)
 
     assert received._note == ""
-    assert received.model_fields_set == {"opens", "blocked"}
-
-
-@pytest.mark.parametrize("aliases", [None, to_camel])
-async def test_a_partial_update_has_only_the_fields_that_were_set(aliases):
-    names = {"pydantic": pydantic}
-    exec(PARTIAL_UPDATE, names)  # noqa: S102 -- our own page
-
-    class CustomerUpdate(names["PartialUpdate"], alias_generator=aliases, populate_by_name=True):
-        full_name: str | None = None
-        phone_number: str | None = None
-        email_address: str | None = None
-        blocked: bool = False
-
-    changes = {"full_name": "Ada", "phone_number": None}
-    received = await as_handled(CustomerUpdate(**changes))
-
-    assert received.model_dump(exclude_unset=True) == changes
+    assert received.model_fields_set == {"opens"}

@@ -84,7 +84,7 @@ def test_new_delivery_is_equivalent_to_the_constructor() -> None:
 @pytest.mark.parametrize("make", [delivery, lambda **changes: new_delivery(**VALUES | changes)], ids=["usual", "cheap"])
 def test_decoded_replaces_only_the_message(make: Callable[..., Delivery[Any]]) -> None:
     first = make(handle=HANDLE)
-    second = decoded(first, ["hi"])
+    second = decoded(first, ["hi"], first.headers)
 
     assert fields(second) == {**VALUES, "message": ["hi"], "_handle": HANDLE}
     assert type(second) is Delivery

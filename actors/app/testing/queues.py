@@ -13,6 +13,7 @@ from actors.subscription import AnySubscription
 from links.abc import log
 from links.errors import LinkError
 from links.job import Job
+from settlement.delivery import OutgoingMessage
 
 _EMPTYING_TIMEOUT: Final = 10.0
 """The seconds allowed for deleting what a test has left. Nothing else can cancel that."""
@@ -24,10 +25,10 @@ class QueuesOfTest:
     def __init__(self, placement: PlacementInHarness, subscriptions: Iterable[AnySubscription]) -> None:
         self.placement = placement
         self._subscriptions = {each.name: each for each in subscriptions}
-        self._left: dict[tuple[str, bool], list[bytes]] = {}
+        self._left: dict[tuple[str, bool], list[OutgoingMessage]] = {}
         """What `empty` has found, by the job's name and by whether these are its dead letters."""
 
-    def bodies(self, job: Job[Any], *, dead: bool) -> list[bytes]:
+    def messages(self, job: Job[Any], *, dead: bool) -> list[OutgoingMessage]:
         """Return a job's dead letters or its waiting messages. After the test, return those that it had left."""
         if not isinstance(job, Job):
             raise TypeError(f"expected a Job(name, model), not a {type(job).__name__}")

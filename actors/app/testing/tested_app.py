@@ -86,11 +86,11 @@ class AppTest:
 
     def dead(self, job: Job[T]) -> list[T]:
         """Return the messages of a job's dead letters, oldest first."""
-        return [job.decode(body) for body in self._queues.bodies(job, dead=True)]
+        return [job.decode(each.body, each.headers) for each in self._queues.messages(job, dead=True)]
 
     def waiting(self, job: Job[T]) -> list[T]:
         """Return a job's ready messages and then its delayed ones. Those of a job without a handler stay here."""
-        return [job.decode(body) for body in self._queues.bodies(job, dead=False)]
+        return [job.decode(each.body, each.headers) for each in self._queues.messages(job, dead=False)]
 
 
 class BlockingAppTest:

@@ -13,8 +13,10 @@ import json
 import math
 from collections.abc import Callable, Iterable, Mapping
 from decimal import Decimal
+from functools import lru_cache
 from importlib import import_module
 from operator import attrgetter
+from types import MappingProxyType
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import attrs
@@ -25,6 +27,7 @@ from links.sql.tables.table import Table, fields_of
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, Delivery, new_delivery
 from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, FailureRecord, with_worker, worker_text
+from settlement.fields_header import FIELDS_HEADER, without_fields_header
 from settlement.policy import Policy
 from settlement.sql import CAUSE_HEADER, former_id
 
@@ -32,6 +35,11 @@ R = TypeVar("R")
 _BODY: Final = attrgetter("delivery.body")
 LARGE: Final = 2**20
 """The size in bytes from which a body takes longer to read than a round trip does, and its copies in memory matter."""
+
+_USUAL_START: Final = f'{{"{FIELDS_HEADER}"'
+"""How the headers column of a job usually begins. The rest of it is mostly the same for all of a job's rows too."""
+_MAX_CACHED: Final = 300
+"""The length of the longest headers whose conversion is cached."""
 
 
 class Token(NamedTuple):
@@ -148,9 +156,30 @@ def _bytes_to_json(value: bytes) -> str | dict[str, str]:
 
 def dump_headers(headers: Mapping[str, bytes]) -> str:
     """Encode headers for their column. PostgreSQL's jsonb cannot hold a string with a NUL character."""
+    if len(headers) == 1 and (value := headers.get(FIELDS_HEADER)) and len(value) <= _MAX_CACHED:
+        return _dump_usual(value)
+    return _dump_headers(headers)
+
+
+def _dump_headers(headers: Mapping[str, bytes]) -> str:
     return json.dumps(
         {name: as_base64(value) if 0 in value else _bytes_to_json(value) for name, value in headers.items()}
     )
+
+
+@lru_cache(maxsize=256)
+def _dump_usual(value: bytes) -> str:
+    return _dump_headers({FIELDS_HEADER: value})
+
+
+def headers_to_store(table: Table[Any], headers: Mapping[str, bytes]) -> Mapping[str, bytes]:
+    """Return the headers of a new row. The one that describes a job's body is left out where it has no place.
+
+    That is a table without a headers column, and one in row mode, which does not keep the body as it is.
+    """
+    if table.payload and table.headers and table.headers not in table.generated:
+        return headers
+    return without_fields_header(headers)
 
 
 def _bytes_from_json(value: Any) -> bytes:
@@ -175,6 +204,17 @@ def load_headers(column: object) -> Mapping[str, bytes]:
     NULL, an empty text, JSON `null` and `[]` (PHP's empty map) mean no headers. A header value that is not a string is
     kept as JSON text. Raises `ValueError` if the column holds anything else that is not a JSON object.
     """
+    if type(column) is str and len(column) <= _MAX_CACHED and column.startswith(_USUAL_START):
+        return _load_usual(column)
+    return _load_headers(column)
+
+
+@lru_cache(maxsize=256)
+def _load_usual(column: str) -> Mapping[str, bytes]:
+    return MappingProxyType(_load_headers(column))
+
+
+def _load_headers(column: object) -> Mapping[str, bytes]:
     if isinstance(column, str | bytes):
         column = json.loads(column) if column else None
     if column is None or column == []:

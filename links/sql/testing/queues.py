@@ -20,7 +20,7 @@ from links.sql.model.session import Session
 from links.sql.model.statements import Statements, all_of
 from links.sql.queue import SqlQueue, key_limit_of, options_of
 from links.sql.testing.delays import ALL_JOBS, TableDelays
-from settlement.delivery import Delivery
+from settlement.delivery import Delivery, OutgoingMessage
 from settlement.failures import FailureRecord
 from settlement.policy import Policy
 from settlement.waiting import EARLIEST_REAL_TIME, WaitingJob
@@ -104,7 +104,7 @@ class TestedTables(TestedQueues):
             admin.database.wake(admin.table.name, admin.group)
         return found
 
-    async def read(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
+    async def read(self, source: Source[Any], dead_letters: Policy | None) -> list[OutgoingMessage]:
         admin = self._admin(source)
         if dead_letters is None:
             jobs = [job for job in await _read_alone(admin) if job.state != "running"]
@@ -112,9 +112,9 @@ class TestedTables(TestedQueues):
         else:
             jobs = await _read_alone(cast("TableAdmin", await admin.dead_letters(dead_letters)))
             jobs.sort(key=_time_of_failure)
-        return [job.body for job in jobs]
+        return [OutgoingMessage(job.body, job.headers) for job in jobs]
 
-    def read_blocking(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
+    def read_blocking(self, source: Source[Any], dead_letters: Policy | None) -> list[OutgoingMessage]:
         with ThreadPoolExecutor(1, "trio-settlement read") as thread:
             return thread.submit(trio.run, partial(self.read, source, dead_letters)).result()
 

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from links.errors import PublishNotAccepted
 from links.sql.model.bad_rows import isolate
-from links.sql.model.codec import dump_headers, load_row
+from links.sql.model.codec import dump_headers, headers_to_store, load_row
 from links.sql.model.operation import Lane, Merged, Operation
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Disconnected, Failure, Postponed, Result, Session, StatementFailed
@@ -386,8 +386,8 @@ class TableWriter:
             self._check_chosen_id(schema)
         if table.group:
             row[table.group] = group
-        if message.headers:
-            row[column_for(table, "headers")] = dump_headers(message.headers)
+        if message.headers and (headers := headers_to_store(table, message.headers)):
+            row[column_for(table, "headers")] = dump_headers(headers)
         if message.key is not None:
             row[column_for(table, "partition_key")] = message.key
         if message.priority is not None:

@@ -207,5 +207,5 @@ def test_delivery_keeps_the_raw_message_after_decoding() -> None:
     (arrival,) = arrived(HEADER + DATA)
     (one,) = read([arrival])
     assert raw_of(one.delivery) is arrival.raw
-    assert raw_of(decoded(one.delivery, "decoded")) is arrival.raw
+    assert raw_of(decoded(one.delivery, "decoded", one.delivery.headers)) is arrival.raw
     assert raw_of(None) is None
