@@ -14,9 +14,9 @@ import attrs
 
 from links.base.replacing import check_not_in_memory
 from links.errors import TransactionUsageError
-from links.job import Job
+from links.job import Job, encoded
 from links.sql.job_or_table import table_and_group
-from links.sql.model.codec import dump_headers, load_row, name_of
+from links.sql.model.codec import dump_headers, headers_to_store, load_row, name_of
 from links.sql.tables.table import (
     InboxColumns,
     Table,
@@ -73,10 +73,10 @@ def application_row(
     columns = {} if action is KeyAction.CANCEL else _message(table, body)
     message = OutgoingMessage(b"", headers, key, priority=priority)  # omits the read-only headers of a delivery
     check_message(message, priorities=True)
-    encoded = dump_headers(message.headers) if message.headers else None
+    stored = headers_to_store(table, message.headers)
     by_role = {
         "group": group,
-        "headers": encoded,
+        "headers": dump_headers(stored) if stored else None,
         "partition_key": key,
         "priority": None if priority is None else int(priority),
         "unique_key": unique_key,
@@ -223,13 +223,12 @@ class _Destination(NamedTuple):
     group: str | None
     job: Job[Any] | None = None
 
-    def body(self, message: Any) -> Message:
-        """Return the body to insert: a job's message encoded, and any other unchanged. Raises `TypeError`."""
+    def content(self, message: Any, headers: Mapping[str, bytes]) -> tuple[Message, Mapping[str, bytes]]:
+        """Return the body and the headers to insert. Only a job's message is encoded. Raises `TypeError`."""
         if self.job is None:
-            body: Message = message
-            return body
-        encoded = self.job.encode(message)
-        return encoded if self.table.payload else load_row(encoded, lambda _column: True)
+            return message, headers
+        body, headers = encoded(self.job, message, headers)
+        return body if self.table.payload else load_row(body, lambda _column: True), headers
 
     def check_sets(
         self, member_of: object = None, after: object = None, when: object = None, unique_key: object = None
@@ -438,8 +437,7 @@ def insert(
     to.check_sets(member_of, after, when, unique_key)
     row = application_row(
         to.table,
-        to.body(body),
-        headers,
+        *to.content(body, headers),
         key=key,
         group=to.group,
         when=when,
@@ -537,15 +535,17 @@ def insert_many(
     if isinstance(messages, bytes | bytearray | str | Mapping) or not isinstance(messages, Iterable):
         raise TypeError("messages must be a list or another iterable, so nothing was written; use insert(…) for one")
     rows: list[ApplicationRow] = []
+    previous = headers
     alike = only_payloads_differ(to.table)
     for number, each in enumerate(messages, 1):
         try:
-            body = to.body(each)
-            if rows and alike:  # the first row has checked and encoded the other columns
-                row = rows[0]._replace(columns={**rows[0].columns, **_message(to.table, body)})
+            body, own = to.content(each, headers)
+            if rows and alike and (own is previous or own == previous):  # that row has encoded the other columns
+                row = rows[-1]._replace(columns={**rows[-1].columns, **_message(to.table, body)})
             else:
+                previous = own
                 row = application_row(
-                    to.table, body, headers, key=key, group=to.group, when=when, priority=priority, member_of=member_of
+                    to.table, body, own, key=key, group=to.group, when=when, priority=priority, member_of=member_of
                 )
             rows.append(row)
         except (TypeError, ValueError) as error:
@@ -654,8 +654,7 @@ def replace(
     to.check_sets()
     row = application_row(
         to.table,
-        to.body(body),
-        headers,
+        *to.content(body, headers),
         key=key,
         group=to.group,
         when=due_time(delay, due),
@@ -785,8 +784,7 @@ def insert_statement(
     to.check_sets()
     row = application_row(
         to.table,
-        to.body(body),
-        headers,
+        *to.content(body, headers),
         key=key,
         group=to.group,
         when=due_time(delay, due),

@@ -311,7 +311,7 @@ async def _salted_headers(delivery: Delivery[Any], handle: ClaimHandle) -> Mappi
     A row that has been delivered before keeps the id that it may already have been forwarded with. Cancellation: the
     salt may have been stored.
     """
-    headers = delivery.headers
+    headers = publishable(delivery.headers)
     is_new = delivery.attempt == 1 and _ADDED_BY_REPLAYS.isdisjoint(headers)
     if SALT_HEADER in headers or not is_new:
         return headers
