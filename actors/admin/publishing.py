@@ -14,7 +14,8 @@ from actors.admin.passes import Report, time_to_finish
 from actors.admin.queues import reaching, responding
 from links.abc import Publisher, PublisherWithOptions, in_background
 from links.errors import LinkBroken, LinkError, NotConnected, PublishNotAccepted
-from settlement.delivery import OutgoingMessage
+from links.job_format.codec import merged_headers
+from settlement.delivery import NO_HEADERS, OutgoingMessage
 
 _BATCH_LINES: Final = 100
 """The most messages that are sent at once, and so the most that a failure can leave in doubt."""
@@ -23,10 +24,11 @@ _BATCH_BYTES: Final = 1_000_000
 
 
 class Line(NamedTuple):
-    """A message's body, and the number of its line in the input."""
+    """The number of a line in the input, its message's body, and the headers that describe that body."""
 
     number: int
     body: bytes
+    headers: Mapping[str, bytes] = NO_HEADERS
 
 
 class Fate(Enum):
@@ -159,7 +161,9 @@ class Publication:
         """Call the publisher. Return False if the unique key is taken."""
         template = self.template
         with self.sending(self.publisher, template.headers) as headers:
-            messages = [attrs.evolve(template, body=line.body, headers=headers) for line in lines]
+            messages = [
+                attrs.evolve(template, body=line.body, headers=merged_headers(headers, line.headers)) for line in lines
+            ]
             if self.after is not None:
                 [message] = messages
                 await self.publisher.publish_closing(self.after, message)
@@ -170,7 +174,7 @@ class Publication:
                 options = {"key": message.key, "delay": message.deliver_after, "priority": message.priority}
                 if message.member_of is not None:
                     options["member_of"] = message.member_of
-                return await publisher.publish_unique(self.unique_key, message.body, headers, **options)
+                return await publisher.publish_unique(self.unique_key, message.body, message.headers, **options)
             if len(messages) == 1:
                 await self.publisher.send(messages[0])
             else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import json
 import os
 import struct
 import sys
@@ -16,7 +17,7 @@ import click
 from actors.admin import Report
 from actors.admin.passes import ignore
 from actors.admin.publishing import Line
-from actors.cli.message_text import body_of
+from actors.cli.message_text import content_of
 from actors.cli.signals import exiting_on_signals
 from actors.cli.terminal import Terminal
 from links.job import Job
@@ -24,8 +25,8 @@ from links.job import Job
 STANDARD_INPUT: Final = "-"
 _IN_MEMORY: Final = 1_000_000
 """The bytes of input that need no file, so that a few messages can be published from a read-only container."""
-_RECORD: Final = struct.Struct("QQ")
-"""What precedes each body in the file: the number of its line, and its length."""
+_RECORD: Final = struct.Struct("QQQ")
+"""What precedes each body in the file: the number of its line, its length, and that of the headers after it."""
 _SHOWN_ERRORS: Final = 10
 """The most invalid lines that are named."""
 _PROGRESS_EVERY: Final = 1000
@@ -47,16 +48,20 @@ class Spool:
 
     def add(self, line: Line) -> None:
         """Append a message. Raises `OSError`."""
-        self._file.write(_RECORD.pack(line.number, len(line.body)))
+        headers = json.dumps({name: value.decode() for name, value in line.headers.items()}).encode()
+        self._file.write(_RECORD.pack(line.number, len(line.body), len(headers)))
         self._file.write(line.body)
+        self._file.write(headers)
         self.count += 1
         self.last_line = line.number
 
     def __iter__(self) -> Iterator[Line]:
         self._file.seek(0)
         for _ in range(self.count):
-            number, length = _RECORD.unpack(self._file.read(_RECORD.size))
-            yield Line(number, self._file.read(length))
+            number, length, headers_length = _RECORD.unpack(self._file.read(_RECORD.size))
+            body = self._file.read(length)
+            headers = json.loads(self._file.read(headers_length))
+            yield Line(number, body, {name: value.encode() for name, value in headers.items()})
 
 
 @contextmanager
@@ -98,7 +103,7 @@ def _read_argument(job: Job[Any], argument: str, spool: Spool) -> None:
     if not text:
         raise click.UsageError("the message is empty, so nothing was published; pass it as JSON, or - to read lines")
     try:
-        spool.add(Line(1, body_of(job, text)))
+        spool.add(Line(1, *content_of(job, text)))
     except ValueError as error:
         raise click.UsageError(
             f"the message does not fit job {job.name!r}, so it was not published: {error}"
@@ -114,7 +119,7 @@ def _read_lines(terminal: Terminal, job: Job[Any], spool: Spool) -> None:
         progress = ignore if sys.stdin.isatty() else stack.enter_context(terminal.progress("Validating"))
         for number, text in _filled_lines(sys.stdin.buffer):
             try:
-                spool.add(Line(number, body_of(job, text)))
+                spool.add(Line(number, *content_of(job, text)))
             except ValueError as error:
                 invalid += 1
                 if invalid <= _SHOWN_ERRORS:

@@ -9,17 +9,18 @@ value in its place. If the type neither refuses that value nor keeps it, it igno
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Final, cast
 
-from links.job import Job
+from links.job import Job, encoded
+from settlement.delivery import NO_HEADERS
 
 _MARK: Final = "a value that no message has"
 _PROBE: Final = [{_MARK: _MARK}]
 
 
-def body_of(job: Job[Any], text: bytes) -> bytes:
-    """Validate a message in JSON, and return its body. Raises `ValueError`, which names the field at fault.
+def content_of(job: Job[Any], text: bytes) -> tuple[bytes, Mapping[str, bytes]]:
+    """Validate a message in JSON, and return its body and headers. Raises `ValueError`, which names the field.
 
     The message is encoded again, as by `App.publish`, so a default such as a random id is the same on every attempt.
     """
@@ -32,15 +33,15 @@ def body_of(job: Job[Any], text: bytes) -> bytes:
         raise ValueError(f"the job's type raised {type(error).__name__}: {error}") from error
 
     try:
-        body = job.encode(message)
+        body, headers = encoded(job, message)
         kept = json.loads(body)
     except TypeError:  # The type can be read but not written, as one with a secret can.
-        body = text
+        body, headers = text, NO_HEADERS
         kept = None
     for path, fields, name in _missing_fields(given, kept, "$"):
         if _is_ignored(job, given, fields, name):
             raise ValueError(f"the job's type has no field `{path}`, and would ignore it; correct or remove it")
-    return body
+    return body, headers
 
 
 def _parsed(job: Job[Any], text: bytes) -> object:

@@ -124,6 +124,23 @@ def test_a_valid_message_arrives_as_its_type_reads_it(publish, model, text):
     assert [decode(each.body) for each in publish.broker.ready("orders")] == [decode(text)]
 
 
+class Update(pydantic.BaseModel):
+    name: str | None = None
+    email: str | None = None
+
+
+def test_each_line_keeps_its_own_unset_fields(publish):
+    publish("-s orders -", stdin='{"name": "Ada"}\n{"email": null}\n', model=Update)
+    publish("-s orders {} --unique-key a", model=Update)
+    messages = [Job("orders", Update).decode(each.body, each.headers) for each in publish.broker.ready("orders")]
+    assert [each.model_fields_set for each in messages] == [{"name"}, {"email"}, set()]
+
+
+def test_text_that_is_published_as_it_is_has_no_fields_header(publish):
+    publish("""-s orders '{"password": "secret"}' --header x-settlement-fields=0123abcd""", model=Login)
+    assert [each.headers for each in publish.broker.ready("orders")] == [{}]
+
+
 def test_a_random_default_is_the_same_on_every_attempt(publish):
     publish("-s orders {}", model=Event)
     assert list(publish.bodies()[0]) == ["id"]
