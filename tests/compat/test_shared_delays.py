@@ -54,9 +54,9 @@ trio.run(main)
 
 
 @asynccontextmanager
-async def release_worker(url, job, journal):
+async def release_worker(url, job, journal, program=RELEASE_WORKER):
     """Run a worker of the previous release, which drains at the end of the block."""
-    command = [sys.executable, "-c", RELEASE_WORKER, url, job.name, journal.path]
+    command = [sys.executable, "-c", program, url, job.name, journal.path]
     environment = {**os.environ, "PYTHONPATH": str(unpack(PREVIOUS_RELEASE))}
     run = partial(trio.run_process, command, cwd=journal.path.parent, env=environment, stdin=subprocess.PIPE)
     async with trio.open_nursery() as nursery:
