@@ -135,7 +135,7 @@ async def test_fail_fast_stops_immediately_and_leaves_all_deliveries_unsettled(a
                 broker.queue("q"),
                 answers(ZeroDivisionError(), taking=1.0),
                 concurrency=1,
-                policy=Policy(max_attempts=9, on_error=FailFast()),
+                policy=Policy(max_attempts=9, dead_letter="dead", on_error=FailFast()),
             ),
             Subscription(broker.queue("r"), answers(taking=60.0)),
         ) as runtime:

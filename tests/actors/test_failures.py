@@ -13,12 +13,12 @@ from trio.abc import Clock
 from actors import BatchSubscription, HandlerFailed, Subscription, open_runtime
 from actors.admission.isolation import LOCK_TIMEOUT
 from links.memory import MemoryBroker
-from settlement import Backoff, DeadLetter, Delivery, FailureRecord, OutgoingMessage, Policy, Retry, RetryAfter
+from settlement import DeadLetter, Delivery, Drop, FailureRecord, OutgoingMessage, Policy, Retry, RetryAfter
 from settlement.attempts import RETRY_HEADER
 from settlement.groups import leaves
 from tests.support.memory_fixtures import bodies, numbered
 
-POLICY = Policy(max_attempts=2, dead_letter="dead", record_failure=True)
+POLICY = Policy(max_attempts=2, dead_letter="dead", on_error=Retry())
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ async def test_default_backoff_outlasts_an_outage_of_30_seconds(broker: MemoryBr
         delivered.append(delivery.body)
 
     broker.fill("q", numbered(60))
-    await consume(broker, handler, Policy(max_attempts=5, dead_letter="dead", on_error=Backoff()))
+    await consume(broker, handler, Policy(max_attempts=5, dead_letter="dead"))
     assert sorted(delivered) == sorted(numbered(60))
 
 
@@ -71,32 +71,8 @@ async def test_the_log_states_the_delay(
 ) -> None:
     broker.fill("q", [b"1.5", b"2.5"])
     policy = attrs.evolve(POLICY, on_error=lambda delivery, _: RetryAfter(float(delivery.body)))
-    await consume(broker, always(OSError()), policy, size)
+    await consume(broker, always(OSError()), policy, size, **({"isolate_failures": False} if size > 1 else {}))
     assert caplog.messages[0].endswith(f"the message will be retried in {delay} s")
-
-
-@pytest.mark.parametrize(
-    ("options", "duration", "warnings"),
-    [
-        ({}, 0, 1),
-        ({}, 2, 0),
-        ({"on_error": Retry()}, 0, 0),
-        ({"failures": {OSError: Retry()}}, 0, 0),
-        ({"max_attempts": 1}, 0, 0),
-    ],
-)
-async def test_only_rapid_default_retries_warn_and_only_once(
-    broker: MemoryBroker,
-    autojump_clock: Clock,
-    caplog: pytest.LogCaptureFixture,
-    *,
-    options: dict[str, Any],
-    duration: float,
-    warnings: int,
-) -> None:
-    broker.fill("q", numbered(3))
-    await consume(broker, always(OSError(), duration), attrs.evolve(POLICY, **options))
-    assert caplog.text.count("on_error=Backoff()") == warnings
 
 
 class UnprintableError(Exception):
@@ -138,11 +114,11 @@ async def test_a_dead_letter_records_its_cause(
     assert dead.headers["own"] == b"1"
 
 
-async def test_by_default_the_reason_is_only_logged(
+async def test_without_a_failure_record_the_reason_is_only_logged(
     broker: MemoryBroker, autojump_clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     broker.fill("q", [b"x"])
-    await consume(broker, always(DeadLetter("no such user")), Policy(max_attempts=5, dead_letter="dead"))
+    await consume(broker, always(DeadLetter("no such user")), attrs.evolve(POLICY, record_failure=False))
     assert [each.headers for each in broker.ready("dead")] == [{}]
     assert "dead-lettered (no such user)" in caplog.text
 
@@ -197,7 +173,9 @@ async def use_attempts(broker: MemoryBroker, name: str, count: int) -> None:
     await trio.sleep(2)
 
 
-@pytest.mark.parametrize("policy", [attrs.evolve(POLICY, isolate_crashes=False), Policy(max_attempts=2)])
+@pytest.mark.parametrize(
+    "policy", [attrs.evolve(POLICY, isolate_crashes=False), Policy(max_attempts=2, dead_letter=Drop())]
+)
 async def test_without_isolation_the_handler_is_called(
     broker: MemoryBroker, autojump_clock: Clock, policy: Policy
 ) -> None:

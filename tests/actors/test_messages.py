@@ -175,17 +175,15 @@ async def test_the_reason_for_a_drop_or_dead_letter_is_reported(  # noqa: PLR091
     records = [each for each in caplog.records if each.message.startswith("q: delivery 1: ")]
     assert [(each.levelno, each.message.endswith(f" ({why})")) for each in records] == [(level, bool(why))]
     (message,) = broker.ready("dead") if status is FinalStatus.DEAD_LETTERED else [None]
-    assert message is None or (message.body, dict(message.headers)) == (b"x", {})
+    assert message is None or message.body == b"x"
+    assert message is None or all(name.startswith("x-failure-") for name in message.headers)
 
 
 def broken(body: bytes) -> str:
     raise ValueError("no JSON")
 
 
-@pytest.mark.parametrize("dead", [None, "dead"])
-async def test_an_undecodable_message_is_dead_lettered_if_possible_and_otherwise_dropped(
-    dead: str | None, autojump_clock: Clock
-) -> None:
+async def test_an_undecodable_message_is_dead_lettered_if_possible(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"{oops"])
 
@@ -193,11 +191,11 @@ async def test_an_undecodable_message_is_dead_lettered_if_possible_and_otherwise
         raise AssertionError("called")
 
     async with open_runtime(
-        Subscription(broker.queue("q"), never, decode=broken, policy=Policy(dead_letter=dead))
+        Subscription(broker.queue("q"), never, decode=broken, policy=Policy(dead_letter="dead"))
     ) as runtime:
         await broker.until_empty("q")
-    assert bodies(broker.ready("dead")) == ([] if dead is None else [b"{oops"])
-    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dropped" if dead is None else "dead_lettered": 1}
+    assert bodies(broker.ready("dead")) == [b"{oops"]
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
 
 
 async def test_a_handler_timeout_names_the_subscription_and_the_limit(
@@ -223,7 +221,9 @@ async def test_a_failed_batch_logs_one_traceback(caplog: pytest.LogCaptureFixtur
         calls += 1
         raise ValueError("all of them")
 
-    batches = BatchSubscription(broker.queue("q", limit=8), failing, size=8, policy=Policy(on_error=Drop()))
+    batches = BatchSubscription(
+        broker.queue("q", limit=8), failing, size=8, policy=Policy(on_error=Drop()), isolate_failures=False
+    )
     async with open_runtime(batches) as runtime:
         await broker.until_empty("q")
     assert (calls, runtime.ledger("q").dropped) == (1, 8)

@@ -76,8 +76,8 @@ async def test_fail_fast_is_the_default_without_a_retry_limit_or_dead_letter_que
     assert stored(broker, "q") == [b"x"]
 
 
-@pytest.mark.parametrize("policy", [Policy(max_attempts=2), Policy(max_attempts=2, dead_letter="dead")])
-async def test_retry_is_the_default_with_a_retry_limit(policy: Policy, autojump_clock: Clock) -> None:
+@pytest.mark.parametrize("policy", [Policy(max_attempts=2, dead_letter=to) for to in (Drop(), "dead")])
+async def test_backoff_is_the_default_with_a_retry_limit(policy: Policy, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     calls: list[int] = []
@@ -89,10 +89,11 @@ async def test_retry_is_the_default_with_a_retry_limit(policy: Policy, autojump_
     async with open_runtime(Subscription(broker.queue("q"), handler, policy=policy)) as runtime:
         await broker.until_empty("q")
     assert calls == [1, 2]
+    assert trio.current_time() >= 1
     if policy.dead_letter is None:
-        assert ledger_counts(runtime.ledger("q")) == {"received": 2, "retried": 1, "dropped": 1}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 2, "delayed": 1, "dropped": 1}
     else:
-        assert ledger_counts(runtime.ledger("q")) == {"received": 2, "retried": 1, "dead_lettered": 1}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 2, "delayed": 1, "dead_lettered": 1}
         assert stored(broker, "dead") == [b"x"]
 
 
@@ -159,21 +160,35 @@ async def test_a_handler_timeout_fails_fast_by_default(autojump_clock: Clock) ->
     assert isinstance(failed.__cause__, trio.TooSlowError)
 
 
-@pytest.mark.parametrize("answer", [FailFast(), Ack(), Drop()])
-async def test_an_invalid_return_value_is_handled_as_a_type_error(answer: object, autojump_clock: Clock) -> None:
-    """`FailFast()` is valid in a policy, but a handler cannot return it."""
+@pytest.mark.parametrize("result", [FailFast(), 42])
+@pytest.mark.parametrize(
+    "policy",
+    [
+        Policy(),
+        Policy(failures={TypeError: Ack()}),
+        Policy(on_error=Drop()),
+        Policy(max_attempts=1, dead_letter=Drop()),
+    ],
+)
+async def test_a_result_that_is_no_outcome_stops_a_worker_without_dead_letters(result, policy, autojump_clock):
+    """`FailFast()` is valid in a policy, but a handler cannot return it. The actions for exceptions do not apply."""
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
-    policy = Policy(failures={TypeError: answer}) if not isinstance(answer, FailFast) else Policy()  # type: ignore[dict-item]
-    subscription = Subscription(broker.queue("q"), answers(FailFast()), policy=policy)  # type: ignore[arg-type]
-    if isinstance(answer, FailFast):
-        with pytest.raises(ExceptionGroup) as caught:
-            async with open_runtime(subscription):
-                await trio.sleep_forever()
-        assert isinstance(caught.value.exceptions[0].__cause__, TypeError)
-    else:
-        async with open_runtime(subscription):
-            await broker.until_empty("q")
+    with pytest.RaisesGroup(pytest.RaisesExc(HandlerFailed, match="return None or an outcome")) as caught:
+        async with open_runtime(Subscription(broker.queue("q"), answers(result), policy=policy)):
+            await trio.sleep(3600)
+    assert isinstance(caught.value.exceptions[0].__cause__, TypeError)
+    assert stored(broker, "q") == [b"x"]
+
+
+async def test_a_result_that_is_no_outcome_makes_a_dead_letter_without_another_call(autojump_clock):
+    broker = MemoryBroker()
+    broker.fill("q", [b"x"])
+    policy = Policy(max_attempts=5, dead_letter="dead", failures={TypeError: Retry()})
+    async with open_runtime(Subscription(broker.queue("q"), answers(42), policy=policy)) as runtime:
+        await broker.until_empty("q")
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
+    assert broker.ready("dead")[0].headers["x-failure-error-type"] == b"TypeError"
 
 
 async def test_dead_letter_applies_before_the_retry_limit_is_reached(autojump_clock: Clock) -> None:
@@ -186,7 +201,7 @@ async def test_dead_letter_applies_before_the_retry_limit_is_reached(autojump_cl
     assert stored(broker, "dead") == [b"x"]
 
 
-async def test_an_undecodable_message_is_dropped_by_default(autojump_clock: Clock) -> None:
+async def test_an_undecodable_message_is_dropped_on_request(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"1", b"x", b"2"])
     seen: list[int] = []
@@ -194,7 +209,8 @@ async def test_an_undecodable_message_is_dropped_by_default(autojump_clock: Cloc
     async def handler(delivery: Delivery[int]) -> None:
         seen.append(delivery.message)
 
-    async with open_runtime(Subscription(broker.queue("q"), handler, decode=integer)) as runtime:
+    policy = Policy(on_undecodable=Drop())
+    async with open_runtime(Subscription(broker.queue("q"), handler, decode=integer, policy=policy)) as runtime:
         await broker.until_empty("q")
     assert seen == [1, 2]
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 2, "dropped": 1}
@@ -398,18 +414,19 @@ async def test_cancelling_the_block_leaves_deliveries_unsettled(autojump_clock: 
 
 
 @pytest.mark.slow
-async def test_a_subscription_that_gives_up_stops_the_runtime(autojump_clock: Clock) -> None:
-    broker = MemoryBroker()
-    broker.fill("b", [b"x"])
+async def test_the_only_subscription_of_a_broker_that_gives_up_stops_the_runtime(autojump_clock: Clock) -> None:
+    failing, healthy = MemoryBroker(), MemoryBroker()
+    healthy.fill("b", [b"x"])
     with pytest.raises(ExceptionGroup) as caught:
         async with open_runtime(
-            Subscription(broker.queue("a"), answers()), Subscription(broker.queue("b"), answers(taking=1e6))
+            Subscription(failing.queue("a"), answers()), Subscription(healthy.queue("b"), answers(taking=1e6))
         ) as runtime:
-            broker.break_attaches("a", 10**6)
-            broker.sever("a")
-            await trio.sleep_forever()
+            failing.break_attaches("a", 10**6)
+            failing.sever("a")
+            await trio.sleep(3600)
     assert [type(error) for error in caught.value.exceptions] == [LinkGaveUp]
     assert runtime.ledger("b").unsettled == 1
+    assert [each.attempt for each in healthy.store("b").ready()] == [1]
 
 
 async def test_a_runtime_runs_once(autojump_clock: Clock) -> None:

@@ -4,10 +4,7 @@ import dataclasses
 import inspect
 import json
 import operator
-import sqlite3
-from contextlib import closing
 from functools import partial, wraps
-from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -16,12 +13,10 @@ import trio
 
 from actors import BatchSubscription, HandlerFailed, Runtime, Subscription, open_runtime
 from links.memory import MemoryBroker
-from links.sql import SqlBroker, Table
 from settlement import Drop, FailFast, Policy
-from tests.actors.doubles import Clock, answers, numbered, stored
+from tests.actors.doubles import Clock, numbered, stored
 
 KINDS = pytest.mark.parametrize("kind", [Subscription, partial(BatchSubscription, size=2)], ids=["single", "batch"])
-WARNING = "messages that cannot be decoded will be dropped"
 
 
 @dataclasses.dataclass(kw_only=True)
@@ -120,38 +115,3 @@ async def test_a_mistake_at_run_time_keeps_every_message(
         async with open_runtime(kind(broker.queue("q"), is_async, decode=decode, policy=policy)):
             await trio.sleep(1)
     assert stored(broker, "q") == numbered(5)
-
-
-@pytest.mark.slow
-@KINDS
-@pytest.mark.parametrize(
-    ("decode", "policy", "warnings"),
-    [
-        (int, Policy(), 1),
-        (int, Policy(max_attempts=3, on_error=FailFast()), 1),
-        (int, Policy(on_undecodable=Drop()), 0),
-        (int, Policy(on_undecodable=FailFast()), 0),
-        (int, Policy(dead_letter="dead"), 0),
-        (None, Policy(), 0),
-    ],
-)
-async def test_the_default_drop_is_announced_once(
-    *, kind: Any, decode: Any, policy: Policy, warnings: int, caplog: pytest.LogCaptureFixture, autojump_clock: Clock
-) -> None:
-    broker = MemoryBroker()
-    async with open_runtime(kind(broker.queue("q"), answers(), decode=decode, policy=policy)) as runtime:
-        assert caplog.text.count(WARNING) == warnings
-        broker.sever("q")
-        await trio.sleep(30)
-        assert runtime.statistics()["q"].restarts == 1
-    assert caplog.text.count(WARNING) == caplog.text.count("on_undecodable=FailFast()") == warnings
-
-
-@pytest.mark.sqlite
-@pytest.mark.parametrize("row", [Model, None])
-async def test_a_row_class_counts_as_a_decoder(row: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    with closing(sqlite3.connect(tmp_path / "db")) as database:
-        database.executescript(Table("jobs", id="id", locked_until="lease").ddl("sqlite"))
-    queue = SqlBroker(f"sqlite:///{tmp_path}/db").queue(Table("jobs", id="id", locked_until="lease", row=row))
-    async with open_runtime(Subscription(queue, is_async)):
-        assert (WARNING in caplog.text) == (row is not None)

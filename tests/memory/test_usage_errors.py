@@ -11,7 +11,7 @@ import trio.testing
 from actors import Subscription, open_runtime
 from links.errors import PublishNotAccepted
 from links.memory import MemoryBroker
-from settlement import Delivery, OutgoingMessage, Policy, RetryAfter
+from settlement import Delivery, Drop, OutgoingMessage, Policy, RetryAfter
 
 pytestmark = pytest.mark.memory
 
@@ -62,7 +62,7 @@ async def test_a_header_type_error_names_the_wrong_part_but_not_the_value(header
     ("policy", "dead_letters", "text"),
     [
         (Policy(dead_letter="dead"), 1, "sets dead_letter but not max_attempts; set Policy(max_attempts=...)"),
-        (Policy(max_attempts=1), 0, "the message is rejected and deleted"),
+        (Policy(max_attempts=1, dead_letter=Drop()), 0, "the message is rejected and deleted"),
     ],
 )
 async def test_the_log_explains_why_a_message_was_not_retried(

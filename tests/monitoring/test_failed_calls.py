@@ -80,7 +80,9 @@ class Worker:
             raise SystemExit
         if message == "hang":
             self.hanging.set()
-        return {"no outcome": 42, "too few": [Ack()], "drop": Drop()}.get(message)
+        if message == "too few":
+            return [Ack()] * (len(argument) - 1)
+        return {"no outcome": 42, "drop": Drop()}.get(message)
 
     def app(self, kind, size, broker, instruments, *, grace=15, **options):
         async def on_a_loop(argument):
@@ -100,7 +102,7 @@ class Worker:
         loop = "asyncio" if kind == "asyncio" else "trio"
         app = App(broker, instruments=[metrics, *instruments], grace=grace, loop=loop)
         if size > 1:
-            options |= {"size": size}
+            options = {"size": size, "isolate_failures": False, **options}
         handler = {"def": blocking, "in_thread": in_thread(blocking)}.get(kind, on_a_loop)
         app.handle(JOB, max_attempts=1, **options)(handler)
         return app
@@ -211,8 +213,9 @@ def test_an_undecodable_message_is_a_failed_delivery_but_no_call(size, worker, t
     assert worker.logged == [(None, None, trace.INVALID_SPAN_ID)]
 
 
-@pytest.mark.parametrize(("first", "errors"), [("raise", ["KeyError", "KeyError", None]), ("too few", ["TypeError"])])
-def test_a_batch_that_fails_in_part_counts_only_the_delivery_that_failed(first, errors, worker, tracing, spans):
+@pytest.mark.parametrize(("first", "error"), [("raise", "KeyError"), ("too few", "TypeError")])
+def test_a_batch_that_fails_in_part_counts_only_the_delivery_that_failed(first, error, worker, tracing, spans):
+    errors = [error, error, None]
     app = worker.app("trio", 2, MemoryBroker(), [tracing], isolate_failures=True)
     statistics = consume(app, "trio", [first, "fine"], acked=1, dead_lettered=1)
     assert errors_of(spans) == errors

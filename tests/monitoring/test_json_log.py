@@ -51,7 +51,7 @@ app = App(MemoryBroker(), lifespan=lifespan, loop=LOOP)
 options = {"max_attempts": 1, "on_dead_letter": stop_at_the_end}
 app.handle(JOBS[0], **options)(handle_on_loop)
 app.handle(JOBS[1], **options)(handle)
-app.handle(JOBS[2], size=2, **options)(handle_on_loop)
+app.handle(JOBS[2], size=2, isolate_failures=False, **options)(handle_on_loop)
 """
 EXPECTED = {
     "customer": {"id": 42},

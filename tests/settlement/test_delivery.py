@@ -29,6 +29,8 @@ VALUES: dict[str, Any] = {
     "after": "inner",
 }
 HANDLE = object()
+PRIVATE: dict[str, Any] = {"handle": HANDLE, "last_failed": 1}
+PRIVATE_FIELDS = {f"_{name}": value for name, value in PRIVATE.items()}
 
 
 def delivery(**changes: Any) -> Delivery[str]:
@@ -71,10 +73,10 @@ def test_a_delivery_cannot_be_changed() -> None:
 
 
 def test_new_delivery_is_equivalent_to_the_constructor() -> None:
-    fast = new_delivery(**VALUES, handle=HANDLE)
+    fast = new_delivery(**VALUES, **PRIVATE)
 
     assert type(fast) is Delivery
-    assert fields(fast) == fields(delivery(handle=HANDLE)) == {**VALUES, "_handle": HANDLE}
+    assert fields(fast) == fields(delivery(**PRIVATE)) == {**VALUES, **PRIVATE_FIELDS}
     assert repr(fast) == repr(delivery())
     assert new_delivery(**VALUES) != new_delivery(**VALUES)
     with pytest.raises(attrs.exceptions.FrozenInstanceError):
@@ -83,20 +85,20 @@ def test_new_delivery_is_equivalent_to_the_constructor() -> None:
 
 @pytest.mark.parametrize("make", [delivery, lambda **changes: new_delivery(**VALUES | changes)], ids=["usual", "cheap"])
 def test_decoded_replaces_only_the_message(make: Callable[..., Delivery[Any]]) -> None:
-    first = make(handle=HANDLE)
+    first = make(**PRIVATE)
     second = decoded(first, ["hi"], first.headers)
 
-    assert fields(second) == {**VALUES, "message": ["hi"], "_handle": HANDLE}
+    assert fields(second) == {**VALUES, "message": ["hi"], **PRIVATE_FIELDS}
     assert type(second) is Delivery
     assert first.message == "hi"
 
 
 def test_the_constructor_is_used_if_the_slot_layouts_differ(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("settlement.delivery._Draft", attrs.make_class("WithoutSlots", [*attrs.fields_dict(Delivery)]))
-    result = new_delivery(**VALUES, handle=HANDLE)
+    result = new_delivery(**VALUES, **PRIVATE)
 
     assert type(result) is Delivery
-    assert fields(result) == {**VALUES, "_handle": HANDLE}
+    assert fields(result) == {**VALUES, **PRIVATE_FIELDS}
 
 
 def test_the_fast_path_works_with_the_installed_attrs(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -88,7 +88,22 @@ EXPECTED = {
         "no settlement → publish to D",
         "no settlement → wait 9 s → publish to its queue",
     ],
-    "Pub/Sub": ["acknowledged", "nacked", "wait 9 s → nacked", "acknowledged", "nacked", "wait 9 s → nacked"],
+    "Pub/Sub": [
+        "acknowledged",
+        "nacked",
+        "wait 9 s → nacked",
+        "acknowledged",
+        "publish to D → acknowledged",
+        "publish to D → acknowledged",
+    ],
+    "Pub/Sub, no records": [
+        "acknowledged",
+        "nacked",
+        "wait 9 s → nacked",
+        "acknowledged",
+        "nacked",
+        "wait 9 s → nacked",
+    ],
 }
 
 
@@ -118,10 +133,11 @@ def plans() -> dict[str, list[str]]:
         ("AMQP, Stored(…)", amqp.decide, amqp.Facts(own, Stored(DelayTable()))),
         ("AMQP, at most once", amqp.decide, amqp.Facts(own, Copies(), amqp.AT_MOST_ONCE)),
         ("Pub/Sub", pubsub.decide, pubsub.Facts("subscription", 5)),
+        ("Pub/Sub, no records", pubsub.decide, pubsub.Facts("subscription", 5)),
     ]
-    policy = Policy(max_attempts=5, dead_letter="D")
     rows = {}
     for name, decide, facts in sources:
+        policy = Policy(max_attempts=5, dead_letter="D", record_failure=False if "no records" in name else None)
         cells = [decide(outcome, delivery(1), facts, policy) for outcome in (Ack(), Retry(), RetryAfter(9), Drop())]
         cells.append(decide(Retry(), delivery(5), facts, policy))
         cells.append(decide(RetryAfter(9, counted=False), delivery(5), facts, policy))

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 import attrs
 import pytest
 
+from settlement.backoff import Backoff
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery
 from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter
@@ -59,15 +61,15 @@ def test_an_empty_dead_letter_is_refused(empty: Any) -> None:
         Policy(dead_letter=empty)
 
 
-@pytest.mark.parametrize("wrong", [b"dead", 5, object(), ["dead"]])
+@pytest.mark.parametrize("wrong", [b"dead", 5, object(), ["dead"], Drop, Retry()])
 def test_dead_letter_must_be_a_name_or_a_publisher(wrong: Any) -> None:
-    with pytest.raises(ValueError, match=r"^dead_letter must be a name or a publisher, not "):
+    with pytest.raises(ValueError, match=r"^dead_letter must be a name, a publisher or Drop\(\), not "):
         Policy(dead_letter=wrong)
 
 
 @pytest.mark.parametrize("half", [Policy(max_attempts=3), Policy(dead_letter="dead")])
 def test_policy_accepts_max_attempts_or_dead_letter_alone(half: Policy) -> None:
-    """AMQP supports each alone. SQL and Pub/Sub reject that later, when the subscription is created."""
+    """A job adds the other one. A subscription refuses what its transport cannot apply."""
     assert (half.max_attempts is None) != (half.dead_letter is None)
 
 
@@ -148,9 +150,6 @@ def test_retry_decision_applies_the_limit(
     ("policy", "answer"),
     [
         (Policy(), FailFast()),
-        (Policy(max_attempts=3), Retry()),
-        (Policy(dead_letter="dead"), Retry()),
-        (Policy(max_attempts=3, dead_letter="dead"), Retry()),
         (Policy(on_error=Drop()), Drop()),
         (Policy(on_error=Retry()), Retry()),
         (Policy(on_error=FailFast(), max_attempts=3), FailFast()),
@@ -161,6 +160,20 @@ def test_retry_decision_applies_the_limit(
 )
 def test_an_exception_gets_on_error_or_the_default_action(policy: Policy, answer: Answer) -> None:
     assert answer == policy.failed(DELIVERY, Broken())
+
+
+@pytest.mark.parametrize(
+    "policy",
+    [
+        Policy(max_attempts=3, dead_letter=Drop()),
+        Policy(dead_letter="dead"),
+        Policy(max_attempts=3, dead_letter="dead"),
+    ],
+)
+def test_with_a_limit_or_a_destination_an_exception_backs_off(policy: Policy, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(random, "random", lambda: 0.5)
+
+    assert policy.failed(DELIVERY, Broken()) == Backoff()(DELIVERY)
 
 
 def test_failures_are_looked_up_along_the_mro() -> None:
@@ -233,10 +246,12 @@ def test_on_error_receives_the_whole_group_if_actions_conflict() -> None:
     assert Drop("ExceptionGroup") == policy.failed(DELIVERY, group)
 
 
-def test_an_undecodable_message_is_dropped_by_default_regardless_of_on_error() -> None:
+def test_an_undecodable_message_is_kept_by_default_regardless_of_on_error() -> None:
     policy = Policy(on_error=Retry(), failures={Busy: Ack()})
 
-    assert Drop() == policy.undecodable(DELIVERY, Busy())
+    assert RetryAfter(60, counted=False) == policy.undecodable(DELIVERY, Busy())
+    assert RetryAfter(60, counted=False) == Policy(max_attempts=3, dead_letter=Drop()).undecodable(DELIVERY, Busy())
+    assert DeadLetter() == Policy(dead_letter="dead").undecodable(DELIVERY, Busy())
     assert Retry() == Policy(on_undecodable=Retry()).undecodable(DELIVERY, Busy())
 
 
@@ -269,13 +284,6 @@ def test_an_empty_annotation_is_rejected() -> None:
 def test_delay_strategy_defaults() -> None:
     assert (Copies().max_waiting, Hold(1).max_delay) == (10_000, 600.0)
     assert (Native(), Stored(OtherPublisher("waiting"))) == (Native(), Stored(OtherPublisher("waiting")))
-
-
-def test_a_default_drop_is_distinguished_from_a_chosen_one() -> None:
-    assert Policy().drops_undecodable_by_default
-    assert Policy(max_attempts=3, on_error=Retry()).drops_undecodable_by_default
-    assert not Policy(on_undecodable=Drop()).drops_undecodable_by_default
-    assert not Policy(dead_letter="dead").drops_undecodable_by_default
 
 
 @pytest.mark.parametrize("cls", [Ack, Retry, Drop, DeadLetter, FailFast])

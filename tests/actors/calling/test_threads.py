@@ -37,7 +37,8 @@ async def test_a_batch_handler_returns_its_outcomes():
 
 
 @pytest.mark.parametrize(
-    ("drain", "check", "status"), [(False, False, "acked"), (False, True, "dropped"), (True, False, "unsettled")]
+    ("drain", "check", "status"),
+    [(False, False, "acked"), (False, True, "dropped"), (True, False, "acked"), (True, True, "unsettled")],
 )
 async def test_a_cancelled_thread_is_waited_for(mock_clock, drain, check, status):
     entered = trio.Event()

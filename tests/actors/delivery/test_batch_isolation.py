@@ -1,4 +1,4 @@
-"""`BatchSubscription(isolate_failures=True)`. tests/test_outages.py repeats the main promise on every transport."""
+"""A failed batch is handled one by one. tests/test_outages.py repeats the main promise on every transport."""
 
 from itertools import pairwise
 
@@ -26,7 +26,7 @@ class Batches:
 
     def subscription(self, **options):
         self.broker.fill("q", [each.encode() for each in self.bodies])
-        options = {"size": 3, "policy": ONE_ATTEMPT, "isolate_failures": True, "decode": bytes.decode, **options}
+        options = {"size": 3, "policy": ONE_ATTEMPT, "decode": bytes.decode, **options}
         return BatchSubscription(self.broker.queue("q"), self.handle, **options)
 
     async def handle(self, batch):

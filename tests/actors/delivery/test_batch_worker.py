@@ -1,7 +1,6 @@
 """Batch subscriptions: sizes, waiting times, outcomes and failures."""
 
 import gc
-import logging
 from collections.abc import Sequence
 
 import pytest
@@ -109,29 +108,6 @@ async def test_outcomes_and_the_retry_limit_apply_per_delivery(concurrency: int,
     assert sorted(stored(broker, "dead")) == [b"1", b"2"]
 
 
-@pytest.mark.parametrize(("given", "acked", "retried"), [([], 0, 3), ([Ack()], 1, 2), ([Ack()] * 5, 3, 0)])
-async def test_a_wrong_number_of_outcomes_is_logged_and_deliveries_without_one_are_retried(
-    given: list[Outcome], acked: int, retried: int, autojump_clock: Clock, caplog: pytest.LogCaptureFixture
-) -> None:
-    broker = MemoryBroker()
-    broker.fill("q", numbered(3))
-    first = True
-
-    async def handler(batch: list[Delivery[bytes]]) -> list[Outcome] | None:
-        nonlocal first
-        await trio.lowlevel.checkpoint()
-        first, answer = False, given if first else None
-        return answer
-
-    async with open_runtime(BatchSubscription(broker.queue("q"), handler, size=3)) as runtime:
-        await broker.until_empty("q")
-    assert ledger_counts(runtime.ledger("q")) == {
-        key: count for key, count in {"received": 3 + retried, "acked": 3, "retried": retried}.items() if count
-    }
-    assert [record.levelno for record in caplog.records] == [logging.ERROR]
-    assert acked + retried == 3
-
-
 @pytest.mark.parametrize("bodies_", [[b"1", b"x", b"2"], [b"x", b"y"]])
 async def test_undecodable_messages_are_settled_separately(bodies_: list[bytes], autojump_clock: Clock) -> None:
     """If no message can be decoded, the handler is not called."""
@@ -144,7 +120,10 @@ async def test_undecodable_messages_are_settled_separately(bodies_: list[bytes],
         seen.append([delivery.message for delivery in batch])
         return Retry() if len(seen) == 1 else None
 
-    async with open_runtime(BatchSubscription(broker.queue("q"), handler, size=5, decode=int)) as runtime:
+    policy = Policy(on_undecodable=Drop())
+    async with open_runtime(
+        BatchSubscription(broker.queue("q"), handler, size=5, decode=int, policy=policy)
+    ) as runtime:
         await broker.until_empty("q")
     if b"1" in bodies_:
         assert seen == [[1, 2], [1, 2]]
@@ -167,7 +146,9 @@ async def test_the_error_policy_applies_to_each_delivery(autojump_clock: Clock) 
         raise Oops
 
     async with open_runtime(
-        BatchSubscription(broker.queue("q"), handler, size=3, policy=Policy(failures={Oops: answer}))
+        BatchSubscription(
+            broker.queue("q"), handler, size=3, policy=Policy(failures={Oops: answer}), isolate_failures=False
+        )
     ) as runtime:
         await broker.until_empty("q")
     assert asked == numbered(3)
@@ -182,7 +163,9 @@ async def test_fail_fast_leaves_the_whole_batch_unsettled(autojump_clock: Clock)
         raise Oops
 
     with pytest.raises(ExceptionGroup) as caught:
-        async with open_runtime(BatchSubscription(broker.queue("q"), handler, size=3)) as runtime:
+        async with open_runtime(
+            BatchSubscription(broker.queue("q"), handler, size=3, isolate_failures=False)
+        ) as runtime:
             await trio.sleep_forever()
     (error,) = caught.value.exceptions
     assert isinstance(error, HandlerFailed)
@@ -190,7 +173,7 @@ async def test_fail_fast_leaves_the_whole_batch_unsettled(autojump_clock: Clock)
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "unsettled": 3}
 
 
-@pytest.mark.parametrize("answer", ["ack", 5, Ack, {Ack()}, (outcome for outcome in [Ack()])])
+@pytest.mark.parametrize("answer", ["ack", 5, Ack, {Ack()}, ["one row"], (outcome for outcome in [Ack()])])
 async def test_an_invalid_return_value_is_a_type_error_for_each_delivery(answer: object, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(2))
@@ -199,10 +182,11 @@ async def test_an_invalid_return_value_is_a_type_error_for_each_delivery(answer:
         await trio.lowlevel.checkpoint()
         return answer  # type: ignore[return-value]
 
-    policy = Policy(failures={TypeError: Drop()})
+    policy = Policy(max_attempts=5, dead_letter="dead")
     async with open_runtime(BatchSubscription(broker.queue("q"), handler, size=2, policy=policy)) as runtime:
         await broker.until_empty("q")
-    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "dropped": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "dead_lettered": 2}
+    assert [each.headers["x-failure-error-type"] for each in broker.ready("dead")] == [b"TypeError"] * 2
 
 
 async def test_within_limits_a_batch_handler_call(autojump_clock: Clock) -> None:
@@ -214,7 +198,7 @@ async def test_within_limits_a_batch_handler_call(autojump_clock: Clock) -> None
 
     policy = Policy(failures={trio.TooSlowError: Drop()})
     async with open_runtime(
-        BatchSubscription(broker.queue("q"), handler, size=2, within=4.0, policy=policy)
+        BatchSubscription(broker.queue("q"), handler, size=2, within=4.0, policy=policy, isolate_failures=False)
     ) as runtime:
         await broker.until_empty("q")
     assert trio.current_time() == 4.0
@@ -365,16 +349,16 @@ async def test_a_batch_that_loses_one_delivery_releases_the_others_immediately(
             store.return_unsettled(link.release(next(iter(link.unsettled))), "lease expired")
             await trio.sleep(2.0)  # until the next extension
         await trio.sleep(0.1)
-        # The same three come next. The handler was called for them, so each has used an attempt.
-        first = [(body, 1) for body in numbered(3)]
-        assert batches == [first, [(body, 2) for body, _ in first]]
+        # The same three come next. A lost lease is no fault of the other two, so they get their attempts back.
+        attempts = [2, 2, 2] if alone else [2, 1, 1]
+        assert batches == [[(body, 1) for body in numbered(3)], [*zip(numbered(3), attempts, strict=True)]]
         assert broker.held("q") == ["1", "2", "3"]
         await broker.until_empty("q")
     assert broker.most_unsettled("q") == 3
     assert [entry for entry in broker.log or () if isinstance(entry, Returned)] == [
         Returned("q", "1", "its connection broke" if alone else "lease expired"),
-        Returned("q", "2", "given back"),
-        Returned("q", "3", "given back"),
+        Returned("q", "2", "given back", counted=alone),
+        Returned("q", "3", "given back", counted=alone),
     ]
     gone = {"unsettled": 3} if alone else {"unsettled": 2, "superseded": 1}
     assert ledger_counts(runtime.ledger("q")) == {"received": 12, "acked": 9, **gone}
@@ -392,7 +376,9 @@ async def test_the_policy_is_not_asked_about_the_rest_of_a_batch_after_it_fails_
         asked.append(delivery.id)
         return FailFast()
 
-    subscription = BatchSubscription(broker.queue("q"), fail, size=4, policy=Policy(on_error=on_error))
+    subscription = BatchSubscription(
+        broker.queue("q"), fail, size=4, policy=Policy(on_error=on_error), isolate_failures=False
+    )
     with pytest.RaisesGroup(HandlerFailed):
         async with open_runtime(subscription):
             await trio.sleep_forever()

@@ -16,7 +16,7 @@ from links.abc import Link, Received
 from links.errors import ConnectionBroken, LinkBroken, NotApplied, OperationFailed
 from links.memory import MemoryBroker, MemoryQueue
 from links.memory.link import MemoryLink
-from settlement import Delivery
+from settlement import Delivery, Drop, Policy
 from tests.actors.doubles import (
     Clock,
     ScriptedBroker,
@@ -210,7 +210,7 @@ async def test_an_unreadable_message_is_a_decode_failure_not_a_link_failure(auto
         seen.append(delivery)
 
     queue = ScriptedQueue(ScriptedBroker(), numbered(2), link=Garbled)
-    async with open_runtime(Subscription(queue, handler)) as runtime:
+    async with open_runtime(Subscription(queue, handler, policy=Policy(on_undecodable=Drop()))) as runtime:
         await trio.sleep(1.0)
         assert runtime.statistics()["q"].restarts == 0
     assert seen == []

@@ -266,7 +266,7 @@ async def test_drains_alone_never_dead_letter_a_message(broker, size, lease, aut
             else BatchSubscription(source, handler, size=size, policy=policy)
         ):
             await trio.sleep(1)
-    assert (attempts, broker.ready("dead")) == ([1, 2, 2, 2, 2], [])
+    assert (attempts, broker.ready("dead")) == ([1] * 5, [])
 
 
 # --- batches

@@ -195,14 +195,14 @@ async def test_a_delivery_revoked_while_waiting_for_capacity_gets_no_retry_copy(
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
-async def test_the_link_is_notified_once_of_a_delivery_cancelled_after_the_grace_period(
+async def test_a_delivery_cancelled_after_the_grace_period_is_given_back_once(
     concurrency: int, autojump_clock: Clock
 ) -> None:
     queue = RevokingQueue(ScriptedBroker(), [b"x"], limit=1)
     async with open_runtime(Subscription(queue, answers(taking=HANGS), concurrency=concurrency), grace=1.0) as runtime:
         await trio.sleep(1.0)
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
-    assert queue.current_link.forgotten == [b"x"]
+    assert (queue.released, queue.current_link.forgotten) == ([b"x"], [])
 
 
 async def test_copy_capacity_is_reserved_once_the_before_steps_are_done(autojump_clock: Clock) -> None:

@@ -203,12 +203,6 @@ async def test_each_message_is_decoded_once_and_one_without_a_usable_key_is_unde
     assert caplog.text.count("\nThis happened while getting the key that serial_by returns") == 2
 
 
-async def test_the_default_of_dropping_is_warned_of(caplog, autojump_clock):
-    accounts = Accounts("")
-    await accounts.run(decode=None, policy=Policy())
-    assert "cannot be decoded will be dropped" in caplog.text
-
-
 async def test_a_key_function_that_returns_a_coroutine_stops_the_runtime_and_loses_nothing(autojump_clock):
     accounts = Accounts("a1 a2")
     with pytest.RaisesGroup(pytest.RaisesExc(HandlerFailed, match="make serial_by synchronous")):

@@ -12,10 +12,10 @@ import actors
 from actors import BatchSubscription, Runtime, Subscription, connected, open_runtime
 from actors.events import GivenUp
 from links.memory import MemoryBroker
-from settlement import Policy
+from settlement import Policy, Retry
 from tests.actors.doubles import answers, numbered
 
-POLICY = Policy(max_attempts=2, dead_letter="dead")
+POLICY = Policy(max_attempts=2, dead_letter="dead", on_error=Retry())
 
 
 def fields(record):
