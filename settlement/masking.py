@@ -3,24 +3,46 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import Final
 
 _AFTER_SCHEME: Final = re.compile(r"(?<=://)(?:(?!://)\S)+")
 """Matches what follows the scheme of a URL, up to white space or the next URL."""
-_START_OF_PASSWORD: Final = re.compile(r"[^/:]*:(?!\d+/)")
-"""Matches a user name and the colon after it, but not a host and its port."""
-_PARAMETER: Final = re.compile(r"""(?<=\S)([?&#][^\s=?&#'"]+=)[^\s&'"]+""")
+_END_OF_AUTHORITY: Final = re.compile(r"[/?#]")
+_USER_AND_COLON: Final = re.compile(r"[^/:]*:")
+_HOST_AND_PORT: Final = re.compile(r"[^/:]*:\d+/")
+_PARAMETER: Final = re.compile(r"""(?<=\S)[?&#][^\s=?&#'"]+=([^\s&"]+)""")
 """Matches a parameter of a query or a fragment. It needs no scheme, because some HTTP clients quote only the path."""
+_CLOSING: Final = "')]},.:;"
 
 
 def mask_urls(text: str) -> str:
     """Replace the user, the password and the query values of each URL in a text with asterisks."""
-    return _PARAMETER.sub(r"\1***", _AFTER_SCHEME.sub(_without_credentials, text))
+    # A password can look like a query, and a query like a password, so both are looked for in the original text.
+    kept: list[str] = []
+    position = 0
+    for start, end in sorted([*_credentials(text), *_query_values(text)]):
+        if start > position:
+            kept.append(text[position:start])
+        position = max(position, end)
+    return "***".join([*kept, text[position:]])
 
 
-def _without_credentials(found: re.Match[str]) -> str:
-    address = found[0]
-    # People paste passwords without escaping them, so one may contain a slash.
-    before_path = address if _START_OF_PASSWORD.match(address) else address.partition("/")[0]
-    end = before_path.rfind("@")
-    return address if end < 0 else f"***{address[end:]}"
+def _credentials(text: str) -> Iterator[tuple[int, int]]:
+    for found in _AFTER_SCHEME.finditer(text):
+        address, start = found[0], found.start()
+        # People paste passwords without escaping them, so one may contain a slash. On the web, a path may have an @.
+        has_port = text.endswith(("http://", "https://"), 0, start) and _HOST_AND_PORT.match(address)
+        if has_port or not _USER_AND_COLON.match(address):
+            address = _END_OF_AUTHORITY.split(address, maxsplit=1)[0]
+        if (length := address.rfind("@")) > 0:
+            yield start, start + length
+
+
+def _query_values(text: str) -> Iterator[tuple[int, int]]:
+    for found in _PARAMETER.finditer(text):
+        value = found[1]
+        # A value can contain an apostrophe. Only one at its end closes a quotation of the URL.
+        quote = value.find("'", len(value.rstrip(_CLOSING)))
+        if quote != 0:
+            yield found.start(1), found.end(1) if quote < 0 else found.start(1) + quote
