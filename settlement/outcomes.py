@@ -211,11 +211,27 @@ def per_delivery(result: object, count: int) -> Sequence[object]:
     return cast("Sequence[object]", result)
 
 
+def one_for_each(result: object, count: int) -> Sequence[object]:
+    """Return exactly `count` results for a batch handler's result.
+
+    Raises:
+        TypeError: It has the wrong number of outcomes, so nothing tells which delivery each of them is meant for.
+    """
+    results = per_delivery(result, count)
+    if len(results) == count:
+        return results
+    if not all(each is None or is_outcome(each) for each in results):
+        return [result] * count  # It is the result of the whole batch's work, and not a list of outcomes.
+    raise TypeError(
+        f"the handler returned {len(results)} outcome(s) for a batch of {count}, so none of them is applied; return "
+        "one outcome per delivery, or a single one for all"
+    )
+
+
 def no_outcome(value: object, name: str | None = None) -> TypeError:
     """Build the error for a handler that returned something other than an outcome.
 
-    The runtime treats the error as if the handler had raised it. Its message starts with `name`, which is that of the
-    subscription or handler.
+    Its message starts with `name`, which is that of the subscription or handler.
     """
     prefix = "" if name is None else f"{name}: "
     got = describe_invalid(value, _OUTCOMES)

@@ -15,7 +15,7 @@ import attrs
 from actors.reporting.calls import keeping_context
 from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, Middleware
 from settlement.delivery import Delivery
-from settlement.outcomes import UNDONE, Drop, Retry, is_ack, per_delivery
+from settlement.outcomes import UNDONE, Drop, Retry, is_ack, one_for_each, per_delivery
 
 
 def with_middleware(subscription: AnySubscription) -> AnyHandler:
@@ -44,9 +44,12 @@ class _Call:
     raised: BaseException | None = None
 
     def outcomes(self) -> Sequence[object]:
-        """Return a result for each item. If the handler has returned the wrong number, all are retried."""
-        results = per_delivery(self.result, len(self.items)) if self.is_batch else [self.result]
-        return results if len(results) == len(self.items) else [Retry()] * len(self.items)
+        """Return a result for each item. If the handler has returned the wrong number, the call has failed."""
+        try:
+            return one_for_each(self.result, len(self.items)) if self.is_batch else [self.result]
+        except TypeError as error:
+            self.raised = error
+            return [Retry()] * len(self.items)
 
     def raise_again(self) -> None:
         """Raise the exception of the call, if it had one. A cancellation cannot be raised outside its scope."""

@@ -299,7 +299,9 @@ class Caller:
     def _acked(self, batch: Sequence[Received[Any]], result: object) -> Sequence[Received[Any]]:
         """Return the deliveries that a handler's result shows to have succeeded."""
         results = per_delivery(result, len(batch)) if isinstance(self._subscription, BatchSubscription) else [result]
-        return [each for each, one in zip(batch, results, strict=False) if is_ack(one) and one is not SKIPPED]
+        if len(results) != len(batch):
+            return ()
+        return [each for each, one in zip(batch, results, strict=True) if is_ack(one) and one is not SKIPPED]
 
     # --- cancelling, from other tasks
 
