@@ -92,8 +92,8 @@ class Runtime:
 
     Args:
         *subscriptions: Subscriptions with distinct names. There must be one, unless there are `schedules`.
-        grace: The time that a drain allows running handlers before cancelling them. If it cancels a message's last
-            attempt, the message gets another. In a database that needs a write, which a lock or an outage can prevent.
+        grace: The time that a drain allows running handlers before cancelling them. A cancelled attempt is given back
+            wherever the transport can do so. In a database that needs a write, which a lock or an outage can prevent.
         close_timeout: The time allowed after the grace period for remaining settlements and publishes, and again for
             closing links and connections; greater than 0.
         observers: Synchronous functions that are called with each event from `actors.events`. If one raises, the
@@ -102,7 +102,8 @@ class Runtime:
         max_restarts: How often a working link or connection may fail within a minute before the runtime stops with
             `LinkGaveUp`, or None for no limit.
         outage_timeout: How long a link or connection may be unusable before the runtime stops with `LinkGaveUp`, or
-            None for no limit. An `App` stops only if that holds for a connection or for all jobs of a broker.
+            None for no limit. Once started, it stops only if a connection or all subscriptions of a broker exceed one
+            of these two limits, and it drains first.
         schedules: `Schedule` objects with distinct names. They run from start-up until a drain, also during a pause.
 
     Attributes:
@@ -175,7 +176,7 @@ class Runtime:
 
         self._ran = self._started = False
         self._gave_up: LinkGaveUp | None = None
-        """The error that an app's runtime raises once it has drained."""
+        """The error that the runtime raises once it has drained."""
         self._connections: dict[Broker, Connection] = {}
         self._trio_token: trio.lowlevel.TrioToken | None = None
         self._finished = trio.Event()

@@ -24,7 +24,7 @@ updated synchronously, because a cancellation must not come between an event and
 backlog, and read the expiry of their leases directly, which saves a message and a task switch for each delivery.
 
 If a lease is lost, the link actor cancels its handler, and the delivery is recorded as superseded. If the handler has
-finished, or is a job's thread that finishes anyway, the broker's reply to its settlement decides instead.
+finished, or is a thread that finishes anyway, the broker's reply to its settlement decides instead.
 
 A cancellation ends the links first, then the delay timers, and then the connections. The last two are shielded until a
 deadline, so that links can still release deliveries and timers can still publish.

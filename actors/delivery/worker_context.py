@@ -29,7 +29,7 @@ class WorkerContext:
         backlog: The deliveries that wait for a worker.
         keeper: The lease keeper, if the source has leases.
         read: Returns the decoded delivery, or the exception of its decoder.
-        threads: Runs the `def` handler of a job.
+        threads: Runs the blocking handlers.
         pre_settlement: Runs the steps that precede a settlement.
         postponer: Puts off deliveries without using their attempts.
         settler: Sends settlements.
