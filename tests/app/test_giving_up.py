@@ -1,24 +1,30 @@
-"""An app gives up only when no job of a broker works, and then it drains first."""
+"""A worker gives up only when no job or subscription of a broker works, and then it drains first."""
 
 import pytest
 import trio
 
-from actors import App, Job, LinkGaveUp
+from actors import App, Job, LinkGaveUp, Subscription
 from links.memory import MemoryBroker
 
 FIRST, SECOND, EXPORT = Job("first", int), Job("second", int), Job("export", int)
 LIMIT = 100
 
 
-def idle_jobs(broker, **options):
-    app = App(broker, outage_timeout=LIMIT, **options)
-    for job in (FIRST, SECOND):
+@pytest.fixture(params=["jobs", "subscriptions"])
+def idle_jobs(request):
+    async def work(_delivery):
+        await trio.lowlevel.checkpoint()
 
-        @app.handle(job)
-        async def work(_delivery):
-            await trio.lowlevel.checkpoint()
+    def build(broker):
+        app = App(broker, outage_timeout=LIMIT)
+        for job in (FIRST, SECOND):
+            if request.param == "jobs":
+                app.handle(job)(work)
+            else:
+                app.add(job, Subscription(broker.queue(job.name), work))
+        return app
 
-    return app
+    return build
 
 
 def remove_queue(broker, job):
@@ -26,7 +32,7 @@ def remove_queue(broker, job):
     broker.sever(job.name)
 
 
-async def test_a_broken_job_stays_degraded_beside_the_others_and_recovers(autojump_clock, caplog):
+async def test_a_broken_job_stays_degraded_beside_the_others_and_recovers(idle_jobs, autojump_clock, caplog):
     broker = MemoryBroker()
     app = idle_jobs(broker)
     async with app.open() as runtime:
@@ -43,7 +49,7 @@ async def test_a_broken_job_stays_degraded_beside_the_others_and_recovers(autoju
     assert caplog.text.count("first keeps failing") == 1
 
 
-async def test_a_flapping_job_does_not_stop_the_others(autojump_clock):
+async def test_a_flapping_job_does_not_stop_the_others(idle_jobs, autojump_clock):
     broker = MemoryBroker()
     app = idle_jobs(broker)
     async with app.open() as runtime:
@@ -54,7 +60,7 @@ async def test_a_flapping_job_does_not_stop_the_others(autojump_clock):
         assert runtime.health().state == "running"
 
 
-async def test_a_short_fault_beside_a_broken_job_does_not_stop_the_worker(autojump_clock):
+async def test_a_short_fault_beside_a_broken_job_does_not_stop_the_worker(idle_jobs, autojump_clock):
     broker = MemoryBroker()
     async with idle_jobs(broker).open() as runtime:
         remove_queue(broker, FIRST)
@@ -66,7 +72,7 @@ async def test_a_short_fault_beside_a_broken_job_does_not_stop_the_worker(autoju
         assert runtime.health().state == "running"
 
 
-async def test_a_job_that_has_recovered_gets_the_whole_limit_again(autojump_clock):
+async def test_a_job_that_has_recovered_gets_the_whole_limit_again(idle_jobs, autojump_clock):
     broker = MemoryBroker()
     app = idle_jobs(broker)
     async with app.open() as runtime:
@@ -83,7 +89,7 @@ async def test_a_job_that_has_recovered_gets_the_whole_limit_again(autojump_cloc
 
 
 @pytest.mark.parametrize("broken", ["every job", "the connection"])
-async def test_a_worker_that_gives_up_lets_its_other_handlers_finish(autojump_clock, broken):
+async def test_a_worker_that_gives_up_lets_its_other_handlers_finish(idle_jobs, autojump_clock, broken):
     failing, healthy = MemoryBroker(), MemoryBroker()
     app = idle_jobs(failing)
     export = Job(EXPORT.name, int, source=healthy.queue(EXPORT.name))

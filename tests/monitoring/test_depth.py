@@ -286,8 +286,10 @@ async def test_a_table(backend):
         runtime.pause()
         await until(lambda: not runtime.statistics()["q"].attached)
         await queue.broker.publisher(queue.table).publish(b"2", delay=0.001)  # so that it has a due time
-        # An earlier count may have seen the first message, which has no due time and so no age.
-        await until(lambda: monitors.value("queue_oldest_age_seconds") and monitors.value("dead_letters"))
+        # An earlier count may have seen the first message, whose due time is the column's default.
+        await until(
+            lambda: 0 < (monitors.value("queue_oldest_age_seconds") or 0) < 600 and monitors.value("dead_letters")
+        )
         assert (monitors.value("queue_ready"), monitors.value("dead_letters")) == (1, 1)
         assert monitors.value("queue_oldest_age_seconds") < 600
 
