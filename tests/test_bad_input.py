@@ -192,7 +192,7 @@ def test_a_delay_is_finite_and_not_negative(make: Callable[[Any], object], name:
         (lambda: policy(failures={ValueError: 1}), ["failures[ValueError] must be", "not 1"]),
         (lambda: policy(failures={"ValueError": Drop()}), ["the keys of failures must be Exception subclasses"]),
         (lambda: policy(failures={KeyboardInterrupt: Drop()}), ["the keys of failures must be Exception subclasses"]),
-        (lambda: policy(dead_letter=5), ["dead_letter must be a name or a publisher, not 5"]),
+        (lambda: policy(dead_letter=5), ["dead_letter must be a name, a publisher or Drop(), not 5"]),
         # a runtime
         (Runtime, ["at least one subscription"]),
         (lambda: Runtime(subscription(), subscription()), ["two subscriptions are named 'orders'", "name="]),
@@ -210,13 +210,34 @@ def test_an_invalid_argument_raises_a_value_error_that_explains_it(
 
 # --- invalid handler return values
 
-INVALID_OUTCOMES = ["ack", 1, True, Ack, [Ack()], DeadLetter(), Exception("returned, not raised")]
+INVALID_OUTCOMES = ["ack", 1, True, Ack, [Ack()], Exception("returned, not raised")]
 
 
 @pytest.mark.memory
 @pytest.mark.parametrize("result", INVALID_OUTCOMES, ids=repr)
-async def test_an_invalid_return_value_is_a_type_error_handled_by_the_policy(
+async def test_an_invalid_return_value_is_a_type_error_that_makes_a_dead_letter(
     result: Any, autojump_clock: trio.testing.MockClock
+) -> None:
+    broker = MemoryBroker()
+
+    async def wrong(delivery: Delivery[bytes]) -> Any:
+        return result
+
+    broker.fill("orders", [b"1"])
+    async with open_runtime(
+        Subscription(broker.queue("orders"), wrong, policy=Policy(max_attempts=5, dead_letter="dead"))
+    ):
+        await broker.until_empty("orders")
+    (dead,) = broker.ready("dead")
+    shown = "the class Ack; add the parentheses: Ack()" if result is Ack else repr(result)
+    outcomes = "Ack(), Retry(), RetryAfter(delay), Drop(), DeadLetter() or None"
+    assert dead.headers["x-failure-error-type"] == b"TypeError"
+    assert dead.headers["x-failure-reason"].decode().endswith(f"orders: a handler must return {outcomes}, not {shown}")
+
+
+@pytest.mark.memory
+async def test_a_dead_letter_without_a_destination_is_a_type_error_handled_by_the_policy(
+    autojump_clock: trio.testing.MockClock,
 ) -> None:
     broker, errors = MemoryBroker(), list[Exception]()
 
@@ -224,8 +245,8 @@ async def test_an_invalid_return_value_is_a_type_error_handled_by_the_policy(
         errors.append(error)
         return Drop()
 
-    async def wrong(delivery: Delivery[bytes]) -> Any:
-        return result
+    async def wrong(delivery: Delivery[bytes]) -> DeadLetter:
+        return DeadLetter()
 
     broker.fill("orders", [b"1"])
     faulty = Subscription(broker.queue("orders"), wrong, policy=Policy(failures={TypeError: answer}))
@@ -233,12 +254,7 @@ async def test_an_invalid_return_value_is_a_type_error_handled_by_the_policy(
         await broker.until_empty("orders")
     assert run.ledger("orders").dropped == 1
     (error,) = errors
-    shown = "the class Ack; add the parentheses: Ack()" if result is Ack else repr(result)
-    if result == DeadLetter():
-        assert str(error) == "orders: the handler returned DeadLetter(), which requires Policy(dead_letter=...)"
-    else:
-        outcomes = "Ack(), Retry(), RetryAfter(delay), Drop(), DeadLetter() or None"
-        assert str(error) == f"orders: a handler must return {outcomes}, not {shown}"
+    assert str(error) == "orders: the handler returned DeadLetter(), which requires Policy(dead_letter=...)"
 
 
 @pytest.mark.memory
@@ -267,10 +283,10 @@ async def test_an_invalid_outcome_in_a_batch_fails_only_its_delivery(autojump_cl
         return [Ack() if delivery.body == b"1" else "ack" for delivery in deliveries]
 
     broker.fill("orders", [b"1", b"2"])
-    faulty = BatchSubscription(broker.queue("orders"), wrong, size=2, policy=Policy(on_error=Drop()))
+    faulty = BatchSubscription(broker.queue("orders"), wrong, size=2, policy=Policy(max_attempts=5, dead_letter="dead"))
     async with open_runtime(faulty) as run:
         await broker.until_empty("orders")
-    assert (run.ledger("orders").acked, run.ledger("orders").dropped) == (1, 1)
+    assert (run.ledger("orders").acked, run.ledger("orders").dead_lettered) == (1, 1)
 
 
 async def test_run_once_rejects_an_invalid_return_value() -> None:

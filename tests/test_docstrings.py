@@ -65,10 +65,11 @@ def test_the_rule_pattern_ignores_ordinary_text(text: str) -> None:
 @for_each(public_attrs_classes())
 def test_an_attrs_class_documents_its_fields(value: type[Any]) -> None:
     """A subclass may leave all of its inherited fields to the docstring of its base."""
-    public = [field for field in attrs.fields(value) if not field.name.startswith("_")]
     documented = re.findall(
         r"^ {4}(\w+): \S", inspect.cleandoc(value.__doc__ or "").partition("Attributes:\n")[2], re.MULTILINE
     )
+    # A private field may stand behind a documented property.
+    public = [field for field in attrs.fields(value) if not field.name.startswith("_") or field.alias in documented]
 
     assert documented in ([each.alias for each in public], [each.alias for each in public if not each.inherited])
 

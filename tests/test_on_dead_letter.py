@@ -40,8 +40,9 @@ async def test_every_decoded_dead_letter_is_announced_with_its_cause(transport, 
         harness.capabilities = attrs.evolve(harness.capabilities, patience=60)
         context = CheckContext(harness, "announce")
         name, dead, broker = await context.stored(*bodies, b"works"), await context.queue(), harness.broker()
-        options = {"decode": bytes.decode, "policy": Policy(max_attempts=5, dead_letter=dead), "name": "q"}
-        options |= {"on_dead_letter": announce, **({"size": 3, "isolate_failures": True} if batches else {})}
+        policy = Policy(max_attempts=5, dead_letter=dead, on_error=Retry())
+        options = {"decode": bytes.decode, "policy": policy, "name": "q"}
+        options |= {"on_dead_letter": announce, **({"size": 3} if batches else {})}
         kind, handler = (BatchSubscription, decide_all) if batches else (Subscription, decide)
         letters = Recorder(context)
         async with open_runtime(

@@ -69,7 +69,7 @@ async def check_suspect(source, publisher, dead):
 @backends("lease", "advisory")
 async def test_drains_on_a_table(variant, request):
     backend = Backend.of(variant, 1, request).create()
-    assert await check_drains(backend.queue, backend.broker().publisher(backend.table()), "dead") == [1, 2, 2, 2, 2]
+    assert await check_drains(backend.queue, backend.broker().publisher(backend.table()), "dead") == [1] * 5
 
 
 @backends("lease", "postgres advisory")
