@@ -311,7 +311,9 @@ async def test_a_wrong_number_of_outcomes_is_no_success_for_a_breaker(autojump_c
 
 @pytest.mark.slow
 @backends("lease", "row lock")
-async def test_a_wrong_number_of_outcomes_commits_no_writes(backend):
+@pytest.mark.parametrize(("isolate_failures", "written"), [(True, [(2,), (3,)]), (False, [])])
+async def test_a_wrong_number_of_outcomes_commits_no_writes(backend, isolate_failures, written):
+    """The policy acknowledges what fails, which must not commit the writes of the failed call."""
     backend.run("CREATE TABLE written (n integer)")
     backend.add(b"1", b"2", b"3")
 
@@ -321,8 +323,8 @@ async def test_a_wrong_number_of_outcomes_commits_no_writes(backend):
                 await backend.execute(connection, "INSERT INTO written VALUES (?)", each.message)
         return [Ack() for each in batch if each.message != 1]
 
-    options = {"size": 3, "wait": UNTIL_FULL, "decode": int, "policy": Policy(max_attempts=1, dead_letter="dead")}
+    options = {"size": 3, "wait": UNTIL_FULL, "decode": int, "policy": Policy(on_error=Ack())}
+    options["isolate_failures"] = isolate_failures
     async with open_runtime(BatchSubscription(backend.queue(), write_all_but_answer_for_some, **options)) as runtime:
-        await runtime.wait_for("jobs", acked=2, dead_lettered=1, within=PATIENCE)
-    assert sorted(backend.run("SELECT n FROM written")) == [(2,), (3,)]
-    assert backend.payloads("dead") == [b"1"]
+        await runtime.wait_for("jobs", acked=3, within=PATIENCE)
+    assert sorted(backend.run("SELECT n FROM written")) == written
