@@ -41,6 +41,8 @@ from settlement.policy import DEFAULT_FAIL_FAST, KEEP, Answer, FailFast
 _ACK: Final = Ack()
 _RAN_TO_ITS_END: Final = DeadLetter("the handler ran to its end, so it was not called again")
 _RETRYING: Final = (FinalStatus.RETRIED, FinalStatus.DELAYED)
+_NOT_AT_ONCE: Final = (FinalStatus.DELAYED, FinalStatus.DEAD_LETTERED, FinalStatus.REFUSED)
+"""The statuses after which a message does not return at once. A refused one was settled on arrival."""
 
 
 class Outcomes:
@@ -148,7 +150,7 @@ class Outcomes:
         source = self._source
         delivery = decision.received.delivery
         plan = self._decide(outcome, delivery, self._policy)
-        if outcome is KEEP and plan.line not in (FinalStatus.DELAYED, FinalStatus.DEAD_LETTERED):
+        if outcome is KEEP and plan.line not in _NOT_AT_ONCE:
             decision.outcome = FailFast()  # The source cannot delay the message, so it would return at once, for ever.
             return decision
         if isinstance(outcome, RetryAfter) and not outcome.counted and not source.refunds and outcome is not KEEP:
