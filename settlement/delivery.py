@@ -155,8 +155,8 @@ class OutgoingMessage:
         original: The delivery that this message copies, if any. It lets a publisher of the same transport forward the
             raw message.
         durable: Ask the broker to keep the message across a restart, because it replaces one that is being removed.
-            Transports without such a flag ignore it, and so does `AmqpBroker(durable=False)`. If False, the default,
-            the publisher's setting applies.
+            The built-in transports ignore it, because `AmqpBroker(durable=…)` decides for all its messages. False by
+            default.
         priority: For queue tables, the memory transport and jobs on AMQP: lower values are delivered first. None means
             the default, which is normally 0. Other destinations refuse a message that has one.
         member_of: The job set that the message is a member of. It needs a table or an in-memory queue that has members.
