@@ -28,3 +28,4 @@ def raise_bare(error: BaseException) -> NoReturn:
         raise error
     finally:
         error.__context__ = context
+        del error, context  # The traceback refers to this frame, and that cycle would keep its tasks in memory.
