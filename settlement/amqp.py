@@ -40,6 +40,7 @@ At most once, every delivery was accepted on arrival, so only publishing is stil
 The retry limit applies in the same way in both modes.
 
 A source passes each at-least-once retry through `keeping`, for queues that cannot take its copy or its delay.
+`settlement.amqp_waiting` and `settlement.amqp_limits` refine the plans further.
 """
 
 from __future__ import annotations
@@ -154,7 +155,7 @@ class Facts:
 
     Attributes:
         address: The address of the source, to which retry copies are published.
-        delays: How `RetryAfter` is implemented. Defaults to `Copies()`.
+        delays: How `RetryAfter` is implemented. Defaults to `Copies()`, which every broker and mode allows.
         settle: When a delivery is settled. Defaults to `AT_LEAST_ONCE`.
         retry_header: The name of the header in which retry copies count attempts.
     """
@@ -206,7 +207,9 @@ def decide(outcome: Outcome, delivery: Delivery[Any], facts: Facts, policy: Poli
                 case RetryDecision.BACK if isinstance(outcome, RetryAfter):
                     return _delayed_retry(outcome.delay, delivery, facts, policy)
                 case RetryDecision.BACK if _needs_copy(delivery, policy):
-                    return _publish_then_accept(FinalStatus.RETRIED, Publish(_copy(delivery, facts), facts.address))
+                    return _publish_then_accept(
+                        FinalStatus.RETRIED, Publish(retry_copy(delivery, facts), facts.address)
+                    )
                 case RetryDecision.BACK:
                     return _RETRY
 
@@ -217,7 +220,9 @@ def postpone(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[Settle
     `Copies` and `Hold` would wait in this process, so with them a copy goes to the back of the queue at once.
     """
     if isinstance(facts.delays, Copies | Hold):
-        return _publish_then_accept(FinalStatus.RETRIED, Publish(_copy(delivery, facts, counted=False), facts.address))
+        return _publish_then_accept(
+            FinalStatus.RETRIED, Publish(retry_copy(delivery, facts, counted=False), facts.address)
+        )
     return _delayed_retry(delay, delivery, facts, Policy(), counted=False)
 
 
@@ -271,7 +276,7 @@ def _delayed_retry(
     delay: float, delivery: Delivery[Any], facts: Facts, policy: Policy, *, counted: bool = True
 ) -> Plan[SettlementAction]:
     """Return the plan for `RetryAfter` on an at-least-once source, according to its delay strategy."""
-    copy = partial(_copy, delivery, facts, counted=counted)
+    copy = partial(retry_copy, delivery, facts, counted=counted)
     match facts.delays:
         case Copies():
             return Plan(FinalStatus.DELAYED, Rejected(), after=(Wait(delay), Publish(copy(), facts.address)))
@@ -314,7 +319,7 @@ def _at_most_once(outcome: Outcome, delivery: Delivery[Any], facts: Facts, polic
                 case RetryDecision.BACK if isinstance(outcome, RetryAfter):
                     return _delayed_copy(outcome.delay, delivery, facts)
                 case RetryDecision.BACK if _needs_copy(delivery, policy):
-                    return Plan(FinalStatus.RETRIED, None, after=(Publish(_copy(delivery, facts), facts.address),))
+                    return Plan(FinalStatus.RETRIED, None, after=(Publish(retry_copy(delivery, facts), facts.address),))
                 case RetryDecision.BACK:
                     return _REFUSED_RETRY
 
@@ -323,7 +328,7 @@ def _delayed_copy(
     delay: float, delivery: Delivery[Any], facts: Facts, *, counted: bool = True
 ) -> Plan[SettlementAction]:
     """Return the plan for `RetryAfter` on an at-most-once source, which can only publish a copy."""
-    copy = partial(_copy, delivery, facts, counted=counted)
+    copy = partial(retry_copy, delivery, facts, counted=counted)
     notice: DelayIgnored | None = None
     after: tuple[Step, ...]
     match facts.delays:
@@ -352,7 +357,7 @@ def _needs_copy(delivery: Delivery[Any], policy: Policy) -> bool:
     return policy.max_attempts is not None and delivery.redelivery_count is None
 
 
-def _copy(
+def retry_copy(
     delivery: Delivery[Any], facts: Facts, deliver_after: float | None = None, *, counted: bool = True
 ) -> OutgoingMessage:
     """Build the retry copy of a delivery. Its retry-count header includes this attempt only if that is `counted`."""

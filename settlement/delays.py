@@ -1,6 +1,6 @@
 """Delay strategies, which decide where a message waits during `RetryAfter`. Pass one to a source as `delays=`.
 
-`Copies()` is the default on AMQP, and the only strategy that can lose a message in a crash.
+By default, an AMQP source chooses among `Native`, `Scheduled` and `Hold`. Only `Copies` can lose a message in a crash.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ class Hold:
         ValueError: If `max_held` is not an integer of at least 1, or `max_delay` is not positive and finite.
 
     Attributes:
-        max_held: The maximum number of held deliveries, which is added to the link's credit. At this limit, the next
-            delayed delivery occupies a handler slot until there is capacity.
+        max_held: The maximum number of held deliveries, which is added to the link's credit. Each further one takes
+            the place of a new delivery, or occupies a handler slot, until there is capacity.
         max_delay: The longest delay, in seconds or as a `timedelta`; 600 seconds by default. Longer delays are
             shortened to this value, with a warning.
     """

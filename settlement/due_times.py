@@ -1,4 +1,4 @@
-"""The due time that a job's message carries on AMQP and Pub/Sub.
+"""The due time that a message carries on AMQP, and a job's message on Pub/Sub.
 
 One rule covers a delayed publish, a broker that ignores a delay, and a restart: a message carries its due time and its
 attempt, and no handler is called before that time. Each transport decides where an early message waits.

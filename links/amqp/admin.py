@@ -13,8 +13,7 @@ from links.amqp.addresses import Queue, Raw, Topic, is_qualified
 from links.amqp.capacity import ArtemisCapacity, RabbitCapacity
 from links.amqp.connections.base_broker import BaseBroker
 from links.amqp.consuming.advice import CopyNeed
-from links.amqp.deliveries import raw_of
-from links.amqp.jobs.source import JobSource
+from links.amqp.deliveries import LAST_FAILED, raw_of
 from links.amqp.publisher import AmqpPublisher, Encoded
 from links.amqp.source import AmqpSource
 from links.amqp.vendors.artemis import ArtemisQueue, artemis_management
@@ -31,8 +30,8 @@ from settlement.due_times import DUE_HEADER
 from settlement.failures import FailureRecord
 from settlement.policy import Policy
 
-_HISTORY: Final = (*DEATH_RECORDS, "x-delivery-count", "x-acquired-count")
-"""The prefixes of the headers in which brokers record a message's earlier deliveries. A replay removes them."""
+_HISTORY: Final = (*DEATH_RECORDS, "x-delivery-count", "x-acquired-count", LAST_FAILED)
+"""The prefixes of the headers that record a message's earlier deliveries. A replay removes them."""
 _ROUTE: Final = ("x-exchange", "x-routing-key")
 _GRANT_MANAGE: Final = "grant the permissions to manage and to create a temporary queue"
 _DIGEST_LENGTH: Final = 16
@@ -90,7 +89,7 @@ class AmqpAdmin(QueueAdmin):
             return Depth(await client.count(info.name))
 
     async def inspect(self, subscription: str, policy: Policy) -> bool:
-        """Report the unsafe defaults, and attach the sender links that the subscription needs, without sending.
+        """Report the unsafe settings, and attach the sender links that the subscription needs, without sending.
 
         Return False for a queue that detaching a receiver would delete or purge.
         """
@@ -98,8 +97,6 @@ class AmqpAdmin(QueueAdmin):
         broker = self._broker
         restrictions = await self._source._find_restrictions(broker.connection, info)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
         self._source.review(info, subscription, policy)
-        if broker.durable is None and not isinstance(self._source, JobSource):  # a job's messages are durable
-            await broker.durability_check.check(broker.connection, self._source.address)
 
         need = self._source.copy_need(info, policy)
         problems = [await self._dead_letter_problem(policy), await self._copy_problem(subscription, need)]
@@ -244,9 +241,7 @@ class AmqpAdmin(QueueAdmin):
         if self._capacity is None or not self._capacity.bounded:
             return None
         if isinstance(self._capacity, RabbitCapacity):
-            if isinstance(self._source, JobSource):
-                prefetch = self._source.most_unsettled(prefetch, await self._info())
-            self._capacity.prefetch = prefetch
+            self._capacity.prefetch = self._source.most_unsettled(prefetch, await self._info())
         if not isinstance(dead, AmqpAdmin):
             return None
         state: ArtemisQueue | QueueInfo | None = await dead._artemis_queue()  # noqa: SLF001 -- the same class
@@ -336,7 +331,7 @@ class AmqpAdmin(QueueAdmin):
             raw = _with_original_route(raw, received.delivery)
             for section in (MESSAGE_ANNOTATIONS, APPLICATION_PROPERTIES):
                 raw = without_entries(raw, section, self.clears)
-            return Encoded(with_properties(raw, added), durable=True)
+            return Encoded(with_properties(raw, added))
         except Undecodable as error:
             raise ValueError(f"it is not a valid AMQP message ({error})") from error
 

@@ -14,11 +14,10 @@ from links.amqp.creating import creations
 from links.amqp.jobs.publisher import JobPublisher
 from links.amqp.jobs.source import JobSource
 from links.amqp.publisher import AmqpPublisher
-from links.amqp.source import DEFAULT_DELAYS, AmqpSource
+from links.amqp.source import AmqpSource
 from links.amqp.vendors.management import Management, management
 from links.amqp.vendors.rabbitmq import Peer
 from settlement.amqp import AT_LEAST_ONCE, Delays, Settle
-from settlement.delays import Hold
 from settlement.policy import Policy
 
 
@@ -38,7 +37,7 @@ class AmqpBroker(BaseBroker):
     A delivery's `attempt` is 1, plus the broker's count of failed deliveries, plus the count in `retry_header`. A
     broker may not count the deliveries of a message that is not durable, so its retries use copies. A message whose
     handler never started is *released*, which uses no attempt, and so is a job that a shutdown cancels. Other
-    cancelled handlers normally send no disposition. A job's due time is in the broker's own annotation, or in the
+    cancelled handlers normally send no disposition. A message's due time is in the broker's own annotation, or in the
     header `x-settlement-due`, as milliseconds since the Unix epoch.
 
     On RabbitMQ, a publish with an invalid message or a refused address can make other publishes at that moment raise
@@ -54,8 +53,8 @@ class AmqpBroker(BaseBroker):
 
     The Rust library RustStream 0.7 can share a queue with this library. It reads either the broker's count or the retry
     header, and never their sum. On Artemis, a durable or redelivered message that either library copies can therefore
-    get more than `max_attempts` calls. Create the dead-letter queue first, or RustStream makes Artemis create a topic
-    of that name.
+    get more than `max_attempts` calls, and copies are durable unless you pass `durable=False`. Create the dead-letter
+    queue first, or RustStream makes Artemis create a topic of that name.
 
     Args:
         url: `amqp://[user:password@]host[:port][/vhost]`, or `amqps://` for TLS. A sequence of URLs is tried in turn
@@ -73,9 +72,8 @@ class AmqpBroker(BaseBroker):
         heartbeat: The idle timeout, in seconds or as a `timedelta`. It must be positive, and at least 2 seconds for
             RabbitMQ. Detection can take twice as long. The connection is also considered lost if the broker answers no
             request for 15 seconds, or for `heartbeat` if that is above 30.
-        durable: True marks every message to survive a broker restart, retry copies included. None marks only dead
-            letters and the messages of `forward`, an outbox and `Stored`, and warns once if a restart could lose a
-            plain publish. False marks nothing and does not warn. A copy of a durable AMQP message always stays durable.
+        durable: Whether to mark every message to survive a broker restart. True by default. With False, a restart can
+            lose messages, including jobs and dead letters, but a copy of a durable AMQP message stays durable.
         identity: A stable name for this broker and virtual host, recorded in `Stored` rows. Without one, rows are
             matched to their broker by URL. Set it if all hosts may change, or if equal URLs lead to different brokers.
         retry_header: The application property that holds the attempt count of a retry copy. The default is
@@ -94,7 +92,7 @@ class AmqpBroker(BaseBroker):
         self,
         name: str,
         *,
-        delays: Delays = DEFAULT_DELAYS,
+        delays: Delays | None = None,
         settle: Settle = AT_LEAST_ONCE,
         credit: int | None = None,
         count: str = "broker",
@@ -103,7 +101,7 @@ class AmqpBroker(BaseBroker):
 
         A worker takes precautions if a RabbitMQ queue has a length limit among its arguments. Without a dead-letter
         exchange, a paused worker keeps its messages, and retries that would fill more than half of the queue skip their
-        delays, unless they are uncounted. Skipping needs `max_attempts` and `dead_letter`. A job that cannot skip
+        delays, unless they are uncounted. Skipping needs `max_attempts` and `dead_letter`. A source that cannot skip
         delays holds only 100 retries if the queue limits its bytes or takes fewer than about 2,000 messages. Where
         `Native` delays could make RabbitMQ stop serving the queue, the worker keeps the retries instead. A replay fills
         only half of a queue that has a consumer, and stops as incomplete if no room appears. Under
@@ -126,13 +124,18 @@ class AmqpBroker(BaseBroker):
         smaller messages too, so pass `count="copies"`. The library can then no longer find a job that crashes workers.
 
         On any broker, a worker keeps a retry unsettled if the queue refuses its copy. Up to 1,000 messages or 80 MiB
-        wait in this way. When a job's worker stops or pauses, it replaces the retries that it holds with copies that
+        wait in this way. When a worker stops or pauses, it replaces the retries that it holds with copies that
         keep their due times and attempts. If a copy is not confirmed, the original returns to the queue, and can run
         early. If a retry copy or a dead letter would exceed the broker's size limit, the original returns to its queue,
         with a warning.
 
-        If an app chooses `Hold` for a job, it shortens delays to 10 minutes in two cases: on a broker that the library
+        If the source chooses `Hold` itself, it shortens delays to 10 minutes in two cases: on a broker that the library
         is not tested with, and on a quorum queue of RabbitMQ 4.3 that discards messages when it is full.
+
+        If the policy may need more deliveries than a quorum queue or Artemis allows, a message that has used half of
+        them is replaced with a copy, and the broker counts anew. The ledger shows that as a retry. If the copy is
+        refused, the worker keeps the last retries unsettled. Without `max_attempts`, a limit that is known to
+        dead-letter messages applies.
 
         On RabbitMQ, a worker that stops returns the messages that it has fetched ahead, which can reorder them. At a
         concurrency of 1 it restores their order, unless the network is too slow for that to finish during the shutdown.
@@ -149,12 +152,13 @@ class AmqpBroker(BaseBroker):
         Args:
             name: The queue name. The address is `/queues/<name>` on RabbitMQ, and the name itself on other brokers.
             delays: Where a message waits during a `RetryAfter` delay: `Copies`, `Hold`, `Native`, `Scheduled` or
-                `Stored`. With the default, `Copies()`, it waits in memory and is lost if the process crashes. On a
-                RabbitMQ queue that would discard some of the waiting messages at its `x-max-length`, `Native` and
-                `Hold` are refused unless the policy has `max_attempts` and `dead_letter`.
+                `Stored`. By default, the source chooses `Native` or `Scheduled` where the queue supports that, and
+                otherwise `Hold`. With `AT_MOST_ONCE`, it uses `Copies`. On a RabbitMQ queue that would discard some of
+                the waiting messages at its `x-max-length`, an explicit `Native` or `Hold` is refused unless the policy
+                has `max_attempts` and `dead_letter`.
             settle: `AT_LEAST_ONCE` settles a message after its handler returns. `AT_MOST_ONCE` accepts it on arrival.
             credit: The maximum number of unsettled deliveries, at least 1. The default is twice the subscription's
-                concurrency, multiplied by its batch size. `Hold` adds its `max_held`. For a job on RabbitMQ, the
+                concurrency, multiplied by its batch size. Held retries do not count. For a job on RabbitMQ, the
                 default also grows with the handlers' rate, and a surplus is returned without using attempts. It
                 requests up to 80 messages per round trip, so a sudden run of messages above 1 MiB can exceed 80 MiB.
                 It does not grow on quorum queues before 4.3, or on queues with `x-expires`, `x-max-length-bytes`, or a
@@ -175,15 +179,16 @@ class AmqpBroker(BaseBroker):
         self,
         name: str,
         *,
-        delays: Delays = DEFAULT_DELAYS,
+        delays: Delays | None = None,
         settle: Settle = AT_LEAST_ONCE,
         credit: int | None = None,
         count: str = "broker",
     ) -> AmqpSource:
         """Create a source that subscribes to a topic. This does no I/O.
 
-        Each subscription receives every message published while it is attached, including the retry copies of other
-        subscriptions. On RabbitMQ, attaching raises `LinkRefused`; bind a queue to an exchange instead.
+        Each subscription receives every message published while it is attached. That includes the retry copies of
+        others, so by default a topic's retries wait in the worker. On RabbitMQ, attaching raises `LinkRefused`; bind a
+        queue to an exchange instead.
 
         Args:
             name: The topic's address.
@@ -204,7 +209,7 @@ class AmqpBroker(BaseBroker):
         self,
         address: str,
         *,
-        delays: Delays = DEFAULT_DELAYS,
+        delays: Delays | None = None,
         settle: Settle = AT_LEAST_ONCE,
         credit: int | None = None,
         count: str = "broker",
@@ -268,14 +273,13 @@ class AmqpBroker(BaseBroker):
     def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
         """For the runtime: return the hooks that `actors.admin` uses for a queue; see `links.abc.Broker.admin`."""
         if isinstance(queue, AmqpPublisher) and (name := queue.address.queue(Peer("RabbitMQ"))):
-            queue = self.queue(name, delays=Hold(1))  # The other kinds of delay warn about retries.
+            queue = self.queue(name)
         return AmqpAdmin(self, queue) if isinstance(queue, AmqpSource) else super().admin(queue)
 
     def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
         """For the runtime: return a job's source, publisher and dead-letter queue; see `links.abc.Broker.job_queue`.
 
-        The job's messages are durable, and its delays suit the broker. Whether the queue honours `delay`, `due` and
-        `priority` is checked once it is known.
+        Whether the queue honours `delay`, `due` and `priority` is checked once it is known.
         """
         is_own = source is not None
         source = source or self.queue(name)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 import attrs
 
@@ -15,8 +15,11 @@ from links.amqp.wire.headers import copies, identity
 from links.amqp.wire.sections import Sections, annotation_offsets, quick, split, walk
 from links.amqp.wire.values import LONG_BINARY, Timestamp, Undecodable, scalar, skip
 from settlement.amqp import Accepted, Modified, Rejected
-from settlement.attempts import attempt
+from settlement.attempts import attempt, header_count
 from settlement.delivery import Delivery, new_delivery
+
+LAST_FAILED: Final = "x-settlement-failed"
+"""The annotation with the latest attempt that has ended in a retry, and so not in a crash."""
 
 
 def received(
@@ -75,15 +78,25 @@ def received(
     return results
 
 
-def without_inherited_count(each: Received[bytes]) -> Received[bytes]:
-    """Hide the delivery count of a message that RabbitMQ dead-lettered from another queue into this one.
+def with_crash_evidence(each: Received[bytes]) -> Received[bytes]:
+    """Correct what a delivery past its retry limit says about crashes, which the broker counts like any failure.
 
-    Such a count is no evidence that the message has crashed a consumer of this queue.
+    The count of a message that RabbitMQ dead-lettered from another queue is no evidence that it has crashed a consumer
+    of this one, so it is hidden. Nor are the attempts up to `LAST_FAILED`.
     """
     delivery = each.delivery
-    if delivery.headers.get("x-last-death-queue") in (None, delivery.source.encode()):
-        return each
-    return attrs.evolve(each, delivery=attrs.evolve(delivery, redelivery_count=None))
+    if delivery.headers.get("x-last-death-queue") not in (None, delivery.source.encode()):
+        return attrs.evolve(each, delivery=attrs.evolve(delivery, redelivery_count=None))
+    if last_failed := header_count(delivery.headers, LAST_FAILED):
+        return attrs.evolve(each, delivery=attrs.evolve(delivery, last_failed=last_failed))
+    return each
+
+
+def recording(sent: Disposition, attempt: int) -> Disposition:
+    """Return a disposition that also marks the message with `LAST_FAILED`, if it reports a failed delivery."""
+    if not sent.failed:
+        return sent
+    return attrs.evolve(sent, annotations={**(sent.annotations or {}), LAST_FAILED: str(attempt)})
 
 
 def _read(raw: bytes) -> tuple[Sections, bytes, Undecodable | None]:

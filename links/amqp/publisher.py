@@ -48,7 +48,7 @@ class Encoded(OutgoingMessage):
         key: Ignored.
         deliver_after: Ignored.
         original: Not used for encoding.
-        durable: As in `OutgoingMessage`.
+        durable: Ignored.
         priority: Must be None.
         member_of: Must be None.
     """
@@ -84,7 +84,7 @@ class AmqpPublisher(Publisher):
 
     checks_access = True
     _writes_due_times = False
-    """Whether a delayed message gets its due time as a header, which the workers of a job observe."""
+    """Whether a delayed message gets its due time as a header, which every source observes."""
 
     def __init__(self, broker: BaseBroker, address: Address, *, annotation: str | None = None) -> None:
         self.broker = self._broker = broker
@@ -192,9 +192,9 @@ class AmqpPublisher(Publisher):
             raise PublishNotAccepted(f"{self.name!r}: {error}; the message was not sent") from None
         routed = isinstance(message, _AmqpMessage) and message.routing_key is not None
         sent = await self._transmit(raw, routed=routed)
-        return partial(self._until_accepted, sent, message)
+        return partial(self._until_accepted, sent)
 
-    async def _until_accepted(self, sent: Sent, message: OutgoingMessage) -> None:
+    async def _until_accepted(self, sent: Sent) -> None:
         try:
             disposition = await sent.answered()
         except (ConnectionBroken, LinkBroken) as error:
@@ -216,11 +216,6 @@ class AmqpPublisher(Publisher):
             raise PublishNotAccepted(
                 f"{self.name!r} on {self.broker.name}: the broker did not accept the message ({outcome}{reason}){hint}"
             )
-
-        broker = self._broker
-        if broker.durable is None and not message.durable and raw_of(message.original) is None:
-            # The check can wait for a lookup. It comes last, so that it cannot reorder messages.
-            await broker.durability_check.check(broker.connection, self.address)
 
     def excess(self, message: OutgoingMessage) -> TooLong | None:
         """For the runtime: check a message against the broker's size limit, without I/O.
@@ -276,7 +271,7 @@ class AmqpPublisher(Publisher):
     def _encode(self, message: OutgoingMessage) -> bytes:
         """Encode a new message, or build a copy from its original's bytes, and add any delay annotation."""
         check_message(message)
-        durable = message.durable if self._broker.durable is None else self._broker.durable
+        durable = self._broker.durable
         if isinstance(message, Encoded):  # the user may have changed since the message was stored
             return copy(message.body, user=self._broker.user, strip_ttl=False, durable=durable)
 

@@ -3,9 +3,11 @@
 Brokers and queues differ in which kinds of retry are safe. A retry copy can push another message out of a full queue,
 for example. But a source is created without I/O, so it learns about its queue only when it attaches:
 
-* `attach` looks the queue up on RabbitMQ and Artemis, and records what it forbids as `QueueRestrictions`. It refuses
-  settings that cannot work, and warns about risky ones. If the lookup fails, the link attaches anyway, with the result
-  of an earlier lookup, or else with the worst restrictions until a lookup in the background succeeds.
+* `attach` looks the queue up on RabbitMQ and Artemis, and records what it forbids as `QueueRestrictions`. It chooses
+  `delays` if the application has not, refuses settings that cannot work, and warns about risky ones. If the lookup
+  fails, the link attaches anyway, with the result of an earlier lookup, or else with the worst restrictions until a
+  lookup in the background succeeds.
+* `plan_early` holds back the messages that are not due yet, and renews those that near the broker's delivery limit.
 * `decide` takes the usual plan for an outcome from `settlement.amqp`. If that plan needs something that the queue
   forbids, the link *keeps* the message instead: it sends no disposition, and redelivers the message after the delay.
 
@@ -18,7 +20,7 @@ messages at an `x-max-length` of 5,000, its restrictions have `no_native`. `atta
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, Hashable, Sequence
+from collections.abc import AsyncGenerator, Hashable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final
@@ -26,58 +28,75 @@ from typing import Any, Final
 import attrs
 import trio
 
-from links.abc import READING_POLICY, Broker, Link, Lost, Source, log, log_fields
+from links.abc import READING_POLICY, Broker, Link, Lost, Received, Source, log, log_fields
 from links.amqp.addresses import Address, Queue, Topic, is_qualified
 from links.amqp.connections.base_broker import BaseBroker
 from links.amqp.connections.connection import ATTACH_TIMEOUT, AmqpConnection
 from links.amqp.consuming.advice import (
-    COPIES_IN_MEMORY,
     DROP_REQUEUES,
     SAFE_OVERFLOW,
     CopyNeed,
     artemis_crash_warning,
-    artemis_retry_warning,
     broker_j_warnings,
     copy_need,
+    delivery_limit_warning,
+    held_delay_warning,
     is_broker_j,
     overflow_warning,
     retries,
-    startup_warnings,
+    routing_warning,
 )
+from links.amqp.consuming.holding import MAX_HELD, HoldLimit, hold_limit
 from links.amqp.consuming.keeping import MAX_KEPT, CopyPublisher, KeptMessages
 from links.amqp.consuming.link import AmqpLink
 from links.amqp.consuming.queue_type_probe import QueueTypeProbe
 from links.amqp.consuming.restrictions import (
     UNKNOWN_ON_ARTEMIS,
+    UNREADABLE_ON_ARTEMIS,
     QueueRestrictions,
     artemis_restrictions,
     rabbitmq_restrictions,
 )
 from links.amqp.consuming.size_limits import apply_size_limit
 from links.amqp.consuming.stored import StoringPublisher, address_of, check_broker, message_of
+from links.amqp.consuming.waiting import HOLD, DelayChoice, choose_delays, may_have_due_time, plan_if_early
 from links.amqp.deliveries import can_be_counted, raw_of
 from links.amqp.engine.handles import Arrival
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.vendors.artemis import ArtemisQueue
 from links.amqp.vendors.rabbitmq import (
     STREAM_UNSUPPORTED,
+    Peer,
     QueueInfo,
     counts,
     delays_natively,
-    delivery_limit_warning,
     releases_freely,
 )
-from links.errors import LinkBroken, LinkRefused
-from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Kept, Settle, SettlementAction, decide, keeping, postpone
+from links.base.publishing import Confirmation
+from links.due_times import DueTimes
+from links.errors import LinkBroken, LinkRefused, PublishNotAccepted
+from settlement.amqp import (
+    AT_MOST_ONCE,
+    Delays,
+    Facts,
+    Kept,
+    Modified,
+    Settle,
+    SettlementAction,
+    decide,
+    keeping,
+    postpone,
+)
+from settlement.amqp_limits import renewal
+from settlement.amqp_waiting import copy_due_in, kept_by_link
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination, publishable
 from settlement.due_times import DUE_HEADER, LONGEST_DELAY
-from settlement.outcomes import Duration, Outcome, Retry, RetryAfter, as_seconds
-from settlement.plans import Plan, Publish, TooLong, counted_anyway
-from settlement.policy import Policy, is_uncounted, positive
+from settlement.outcomes import Drop, Duration, Outcome, Retry, RetryAfter, as_seconds
+from settlement.plans import Plan, Publish, TooLong
+from settlement.policy import KEEP, Policy, is_uncounted, positive
+from settlement.prefetch import MAX_BYTES
 
-DEFAULT_DELAYS: Final = Copies()
-"""The default of a source's `delays`. It is compared by identity, because an explicit `Copies()` turns off warnings."""
 ARTEMIS_LARGE_MESSAGE: Final = 100_000
 """Just under the default size in bytes from which Artemis can deliver a message with a stale delivery-count."""
 
@@ -87,14 +106,13 @@ class AmqpSource(Source[bytes]):
 
     `AmqpBroker.queue` describes the precautions that a source takes on queues that could lose messages.
 
-    A malformed message is held unsettled during a `RetryAfter` delay, so that the broker's delivery limit applies. A
-    copy of it could not carry a retry count, and would be retried forever. `RetryAfter(counted=False)` uses an attempt
-    if it needs a copy of such a message, or a copy that `Hold` would send to every subscriber of a topic.
+    A malformed message is held unsettled during a `RetryAfter` delay, because a copy of it could not carry a retry
+    count, and would be retried forever.
 
     Args:
         broker: The broker to consume from.
         address: The queue, topic or raw address.
-        delays: Where a message waits during a `RetryAfter` delay.
+        delays: Where a message waits during a `RetryAfter` delay, or None to choose that at each attach.
         settle: `AT_LEAST_ONCE` or `AT_MOST_ONCE`.
         credit: The maximum number of unsettled deliveries, or None to derive it from the subscription.
         count: How attempts are counted: "broker" or "copies".
@@ -104,25 +122,19 @@ class AmqpSource(Source[bytes]):
     """
 
     refunds = True
-    _is_job = False
-    """Whether retry copies carry their due times, and are marked durable even if their originals were not."""
-    _longest_kept = Hold(1).max_delay
-    """The most seconds for which the link keeps a retry that cannot wait where `delays` says."""
-    _isolates_where_possible = False
-    """Whether crashes are isolated on Artemis and classic queues too. Plain subscriptions leave them to the broker."""
 
     def __init__(
         self,
         broker: BaseBroker,
         address: Address,
         *,
-        delays: Delays,
+        delays: Delays | None,
         settle: Settle,
         credit: int | None,
         count: str,
     ) -> None:
         value: object = delays
-        if not isinstance(value, Copies | Hold | Native | Scheduled | Stored):
+        if not isinstance(value, Copies | Hold | Native | Scheduled | Stored | None):
             raise ValueError(f"delays must be Copies(), Hold(…), Native(), Scheduled(…) or Stored(…), not {value!r}")
         if not isinstance(settle, Settle):
             raise ValueError(f"settle must be AT_LEAST_ONCE or AT_MOST_ONCE, not {settle!r}")
@@ -132,6 +144,12 @@ class AmqpSource(Source[bytes]):
         self.broker = self._broker = broker
         self.name = address.name
         self.at_most_once = settle is AT_MOST_ONCE
+        self.has_due_times = not self.at_most_once
+        self._given_delays = delays
+        self._chooses_delays = delays is None and not self.at_most_once
+        if delays is None:
+            # The runtime reads `limit` before the queue is known, so the limit must have room for `Hold`.
+            delays = Copies() if self.at_most_once else HOLD
         if isinstance(delays, Copies):
             self.copies = delays.max_waiting
         elif self.at_most_once:
@@ -143,7 +161,9 @@ class AmqpSource(Source[bytes]):
         self._credit = None if credit is None else positive("credit", credit)
         self._counted_by_broker = count == "broker"
         self._settle = settle
+        self._choice = DelayChoice(delays)
         self._use_delays(delays)
+        self._due_times = DueTimes(self.name)
         self._warnings: set[str] = set()
         self._info: QueueInfo | None = None
         """The RabbitMQ queue's type and settings, from the latest lookup that succeeded."""
@@ -162,7 +182,7 @@ class AmqpSource(Source[bytes]):
         if isinstance(delays, Stored):
             delays = self._set_up_store(delays.queue)
         annotation = delays.annotation if isinstance(delays, Scheduled) else None
-        self._copies = CopyPublisher(self._broker, self._address, annotation=annotation, of_job=self._is_job)
+        self._copies = CopyPublisher(self._broker, self._address, annotation=annotation)
         self._facts = Facts(self._copies, delays, self._settle, self._broker.retry_header)
         uses_copies = isinstance(delays, Copies | Scheduled | Stored) and not self.at_most_once
         self._facts_if_malformed = attrs.evolve(self._facts, delays=Hold(1)) if uses_copies else None
@@ -209,7 +229,8 @@ class AmqpSource(Source[bytes]):
             size: The batch size.
 
         Returns:
-            `credit`, or `2 * concurrency * size` by default. `Hold` adds its `max_held`.
+            `credit`, or `2 * concurrency * size` by default. `Hold` adds its `max_held`. The default `delays` add
+            room for 1,000 held retries, which the link fills only as it holds some.
         """
         credit = 2 * concurrency * size if self._credit is None else self._credit
         return credit + (self.held or 0)
@@ -236,10 +257,11 @@ class AmqpSource(Source[bytes]):
         The plan is the one that docs/amqp.md describes for the outcome, with these exceptions:
 
         * The attempts of a large message on Artemis are counted with retry copies.
-        * A malformed message is held during a delay, and some uncounted retries count, as `AmqpSource` explains.
+        * A malformed message is held during a delay, as `AmqpSource` explains.
         * If a retry copy or dead letter would exceed the broker's size limit, the original is requeued instead.
         * If the queue must not get a retry copy or a `Native` delay, or refuses a copy, the link keeps the message.
         * So it does if `Hold` or `Copies` could overflow the queue's length limit, because it can end a delay early.
+        * So it does if one more failed delivery would bring the message too near to the broker's delivery limit.
 
         Args:
             outcome: The result of handling the delivery.
@@ -252,21 +274,15 @@ class AmqpSource(Source[bytes]):
         facts = self._facts
         retry = None
         if isinstance(outcome, (Retry, RetryAfter)):
-            if isinstance(outcome, RetryAfter) and not outcome.counted:
-                why = self._why_counted(delivery)
-                if why:
-                    return counted_anyway(self.decide(RetryAfter(outcome.delay), delivery, policy), why)
-            if (
-                self._facts_if_malformed is not None
-                and isinstance(outcome, RetryAfter)
-                and not can_be_counted(delivery)
-            ):
-                facts = self._facts_if_malformed
-            elif self._has_stale_count(delivery):
-                delivery = attrs.evolve(delivery, redelivery_count=None)
+            if outcome is KEEP and self.at_most_once and self._is_shared:
+                outcome = Drop()  # It is settled already, and each subscriber would copy the copies of the others.
             retry = Kept(0.0, counted=True)
             if isinstance(outcome, RetryAfter):
                 retry = Kept(outcome.delay, counted=not is_uncounted(outcome, delivery, policy))
+                if self._facts_if_malformed is not None and not can_be_counted(delivery):
+                    facts = self._facts_if_malformed
+            if self._has_stale_count(delivery):
+                delivery = attrs.evolve(delivery, redelivery_count=None)
 
         plan = decide(outcome, delivery, facts, policy)
         if plan.before or plan.after:
@@ -274,38 +290,97 @@ class AmqpSource(Source[bytes]):
         if retry is None:
             return plan
         must_keep = retry.delay > 0 and self._may_skip_delays(policy)
-        return self._keeping(plan, retry, always=must_keep)
+        if isinstance(plan.verb, Modified) and plan.verb.failed:
+            must_keep = must_keep or not self._restrictions.delivery_limit.allows_failure(delivery, policy)
+        # Nobody has asked for the delay of an undecodable message, so it must be safe. `Copies` could lose the message,
+        # an unknown broker could discard its copy as a duplicate, and a topic could multiply it.
+        is_risky = outcome is KEEP and (bool(plan.after) or not self._choice.hands_over)
+        return self._keeping(plan, retry, may_copy=self._may_copy(delivery, retry) and not is_risky, always=must_keep)
 
     def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[SettlementAction] | None:
         """Plan to requeue a message without using an attempt. Return None if that needs an unpublishable copy."""
-        if self._why_counted(delivery):
-            return None
+        retry = Kept(delay, counted=False)
         plan = postpone(delay, delivery, self._facts)
-        if any(isinstance(step, Publish) and self._excess(step) for step in plan.before):
+        copies = [step for step in plan.before if isinstance(step, Publish)]
+        if copies and (not self._may_copy(delivery, retry) or any(map(self._excess, copies))):
             return None
-        return self._keeping(plan, Kept(delay, counted=False))
+        return self._keeping(plan, retry)
 
-    def _keeping(self, plan: Plan[SettlementAction], retry: Kept, *, always: bool = False) -> Plan[SettlementAction]:
+    def plan_early(self, batch: Sequence[Received[Any]], policy: Policy) -> dict[Received[Any], Plan[Any]]:
+        """Plan what becomes of the messages that are not due yet, or that need a renewal before they are handled.
+
+        Args:
+            batch: The new deliveries.
+            policy: The subscription's policy.
+
+        Returns:
+            The plan for each such delivery, in their order.
+        """
+        plans: dict[Received[Any], Plan[Any]] = {}
+        for received in batch:
+            if received.token.has_waited:
+                continue
+            plan = None
+            if may_have_due_time(received):
+                peer = self._broker.connection.peer
+                plan = plan_if_early(received, self._due_times, self._facts, self._choice.waiting, peer)
+            if plan is None and received.delivery.redelivery_count:
+                plan = self._renewal(received.delivery, policy)
+            if plan is not None:
+                plans[received] = plan
+        return plans
+
+    def _renewal(self, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction] | None:
+        """Return the plan that replaces a message before the broker's delivery limit, if it needs and allows one."""
+        if not self._restrictions.delivery_limit.wants_renewal(delivery, policy):
+            return None
+        if not (self._choice.waiting.copies and can_be_counted(delivery)) or self._copies.problem:
+            return None
+        plan = renewal(delivery, self._facts)
+        return None if any(isinstance(step, Publish) and self._excess(step) for step in plan.before) else plan
+
+    @property
+    def _is_shared(self) -> bool:
+        """Whether the address is a topic, whose other subscribers would receive a retry copy too."""
+        if not isinstance(self._address, Topic):
+            return False
+        broker = self._broker
+        return not (is_qualified(self._address) and broker.connection_count and broker.connection.peer.is_artemis)
+
+    def _may_copy(self, delivery: Delivery[Any], retry: Kept) -> bool:
+        """Return whether a copy may stand in for a retry, as far as its message and the kind of address decide that."""
+        if self._is_shared and (self._chooses_delays or (isinstance(self._delays, Hold) and not retry.counted)):
+            return False
+        return retry.counted or can_be_counted(delivery)
+
+    def _keeping(
+        self, plan: Plan[SettlementAction], retry: Kept, *, may_copy: bool = True, always: bool = False
+    ) -> Plan[SettlementAction]:
         """Adapt a retry's plan, so that the link keeps the message if the queue cannot take its copy or its delay.
 
         With `always`, the link keeps any message that the plan would retry.
         """
         restrictions = self._restrictions
-        may_copy = restrictions.no_copies is None
-        if may_copy and plan.after and self._copies.problem:
-            # `Copies` rejects the original first, which is unsafe while its copy would probably be refused.
-            may_copy = False
-        may_delay = restrictions.no_native is None
-        may_requeue = restrictions.requeues and not always
-        return keeping(
+        # `Copies` rejects the original first, which is unsafe while its copy would probably be refused.
+        would_be_lost = bool(plan.after and self._copies.problem)
+        plan = keeping(
             plan,
             retry,
             self._facts,
-            copies=may_copy,
-            native=may_delay,
-            requeues=may_requeue,
-            max_delay=self._longest_kept,
+            copies=may_copy and restrictions.no_copies is None and not would_be_lost,
+            native=restrictions.no_native is None,
+            requeues=restrictions.requeues and not always,
+            max_delay=self._choice.longest_kept,
         )
+        return kept_by_link(plan, retry) if self._choice.hands_over else plan
+
+    async def _start_copy(self, delivery: Delivery[bytes], delay: float, attempt: int) -> Confirmation:
+        """Send the copy that replaces a kept message, or raise `LinkError`. Cancellation: it is not sent."""
+        if self._restrictions.no_copies is not None:
+            raise PublishNotAccepted(self._restrictions.no_copies)
+        if not can_be_counted(delivery):
+            raise PublishNotAccepted("a message is too malformed for a copy to carry its due time")
+        return await self._copies.start(copy_due_in(delay, delivery, attempt, self._broker.retry_header))
 
     def _may_skip_delays(self, policy: Policy) -> bool:
         """Return whether the link keeps delayed retries, and skips a delay if the queue could not take them all back.
@@ -323,6 +398,8 @@ class AmqpSource(Source[bytes]):
             return 0
         if isinstance(self._delays, Native):
             return MAX_KEPT
+        if self._holds_by_default:
+            return self._restrictions.max_held.count
         return self.held or self.copies
 
     def _has_room(self, policy: Policy, count: int, size: int) -> bool:
@@ -331,8 +408,45 @@ class AmqpSource(Source[bytes]):
             return True
         return count <= MAX_KEPT and self._restrictions.has_room(count, size)
 
-    def _size_prefetch(self, link: AmqpLink, policy: Policy) -> None:
-        """Set a new link's `prefetch`, in a subclass. By default the link's credit is the subscription's limit."""
+    @property
+    def _holds_by_default(self) -> bool:
+        """Whether this source has chosen `Hold` itself."""
+        return self._chooses_delays and isinstance(self._delays, Hold)
+
+    def _set_up_waiting(self, link: AmqpLink, policy: Policy) -> None:
+        """Tell a new link how many messages may wait in it, for a handler or for a delay."""
+        credit = int(link.limit) - (self.held or 0)
+        self._size_prefetch(link, credit)
+        if link.prefetch is not None:
+            link.replace_held(self._hold_limit)
+        if not self._choice.hands_over:
+            return
+        # A link that stopped at `max_held` would make a queue with a length limit discard new messages.
+        if isinstance(hold := self._given_delays, Hold) and not self._may_skip_delays(policy):
+            has_slots = link.prefetch is None and credit > 0
+            link.hand_over_kept(self._start_copy, partial(HoldLimit, hold.max_held, MAX_BYTES), has_slots=has_slots)
+        else:
+            link.hand_over_kept(self._start_copy, self._hold_limit, has_slots=False)
+
+    def _size_prefetch(self, link: AmqpLink, credit: int) -> None:
+        """Keep a new link from filling the room for held retries with new messages, if this source has added it."""
+        if self._chooses_delays and credit > 0:
+            link.prefetch = credit
+
+    def _hold_limit(self) -> HoldLimit:
+        """Return the limit on the deliveries that wait unsettled for a delay or a publish.
+
+        The queue's settings decide it only if this source has chosen `Hold` itself.
+        """
+        if self._holds_by_default:
+            return self._restrictions.max_held
+        return HoldLimit(max(self.held or 0, MAX_HELD), MAX_BYTES)
+
+    def most_unsettled(self, limit: int, info: QueueInfo | None) -> int:
+        """For the runtime: return how many messages of this RabbitMQ queue a subscription with this `limit` holds."""
+        if self._chooses_delays and info is not None:
+            return limit - MAX_HELD + hold_limit(info).count
+        return limit
 
     def identify(self, delivery: Delivery[Any]) -> Hashable:
         """Return a digest of the message, which need not have an id; see `links.abc.Source.identify`."""
@@ -340,14 +454,6 @@ class AmqpSource(Source[bytes]):
         changing = (self._broker.retry_header, DUE_HEADER)
         stable_headers = frozenset((name, value) for name, value in headers.items() if name not in changing)
         return hash((delivery.body, delivery.key, stable_headers))
-
-    def _why_counted(self, delivery: Delivery[Any]) -> str | None:
-        """Return the reason why a delay of this message must use an attempt, if there is one."""
-        if isinstance(self._delays, Hold) and isinstance(self._address, Topic):
-            return "only a copy could avoid that, and every subscriber of the topic would receive it"
-        if not isinstance(self._delays, Native) and not can_be_counted(delivery):
-            return "the message is too malformed for a copy to carry its attempt"
-        return None
 
     def _has_stale_count(self, delivery: Delivery[Any]) -> bool:
         """Return whether this is a large message on Artemis, whose attempts must be counted with retry copies."""
@@ -444,11 +550,23 @@ class AmqpSource(Source[bytes]):
         except LinkRefused as error:
             raise add_context(error) from error
 
+        self._set_up_link(link, connection, subscription, policy, limit)
+        try:
+            yield link
+        finally:
+            await link.close(close_timeout)  # noqa: ASYNC102 -- shielded internally, with a deadline
+
+    def _set_up_link(
+        self, link: AmqpLink, connection: AmqpConnection, subscription: str, policy: Policy, limit: int
+    ) -> None:
+        """Tell a new link what the queue and the subscription allow it to do."""
+        info = self._info
         link.limit = limit
         may_be_topic = info is None and not isinstance(self._address, Queue)
         link.needs_consumer = self._restrictions.needs_consumer or may_be_topic
         link.detaches_on_pause = not link.needs_consumer and self._may_release(connection, info)
-        self._size_prefetch(link, policy)
+        if policy is not READING_POLICY:
+            self._set_up_waiting(link, policy)
 
         includes_hold = self.held is not None and link.prefetch is None
         warning = overflow_warning(self._restrictions.max_length, link.prefetch or limit, includes_hold=includes_hold)
@@ -457,20 +575,7 @@ class AmqpSource(Source[bytes]):
 
         link.max_attempts = policy.max_attempts or math.inf
         self._set_up_isolation(link, connection, info, subscription, policy)
-        self._set_up_outcome_warnings(link, connection, subscription)
-
-        try:
-            yield link
-        finally:
-            await link.close(close_timeout)  # noqa: ASYNC102 -- shielded internally, with a deadline
-
-    def _set_up_outcome_warnings(self, link: AmqpLink, connection: AmqpConnection, subscription: str) -> None:
-        """Have the link warn when it settles a risky outcome. What a handler returns is not known at start-up."""
-        if self._delays is DEFAULT_DELAYS:
-            link.on_delayed_copy = partial(
-                self._warn_once, subscription, f"subscription {subscription!r}: {COPIES_IN_MEMORY}"
-            )
-        if is_broker_j(connection.peer):
+        if is_broker_j(connection.peer):  # What a handler returns is not known at start-up.
             link.on_drop = partial(self._warn_once, subscription, f"subscription {subscription!r}: {DROP_REQUEUES}")
 
     def _may_release(self, connection: AmqpConnection, info: QueueInfo | None) -> bool:
@@ -493,10 +598,10 @@ class AmqpSource(Source[bytes]):
             return False
         if peer.is_rabbitmq:
             if info is not None and info.kind == "classic":
-                return self._isolates_where_possible and counts(peer, info.kind)
+                return counts(peer, info.kind)
             return info is not None and info.kind == "quorum"
         if peer.is_artemis:  # It leaves some crashes uncounted, which only makes isolation begin later.
-            return self._isolates_where_possible and self._isolation_obstacle() is None
+            return self._isolation_obstacle() is None
         return isinstance(self._address, Queue) and peer.is_embedded
 
     def _isolation_obstacle(self) -> str | None:
@@ -513,18 +618,15 @@ class AmqpSource(Source[bytes]):
         return self._address
 
     def review(self, info: QueueInfo | None, subscription: str, policy: Policy) -> None:
-        """For the runtime: check the settings as `attach` does, without a link.
-
-        This also warns if delayed retries would wait in memory.
-        """
+        """For the runtime: check the settings as `attach` does, without a link."""
         self._check_support(self._broker.connection, info, subscription, policy)
-        if self._delays is DEFAULT_DELAYS and not (self.at_most_once or self._restrictions.no_copies):
-            self._warn_once(subscription, f"subscription {subscription!r}: {COPIES_IN_MEMORY}")
 
     async def _find_restrictions(self, connection: AmqpConnection, info: QueueInfo | None) -> QueueRestrictions:
         """Update and return the queue's restrictions. Artemis is asked once per connection. Cancellation: no effect."""
-        if not connection.peer.is_artemis or isinstance(self._address, Topic):
+        if not connection.peer.is_artemis:
             self._restrictions = rabbitmq_restrictions(connection.peer, info)
+        elif isinstance(self._address, Topic):
+            self._restrictions = UNREADABLE_ON_ARTEMIS
         elif self._examined_on != connection.number:
             try:
                 await self._ask_artemis(connection)
@@ -537,20 +639,22 @@ class AmqpSource(Source[bytes]):
     async def _ask_artemis(self, connection: AmqpConnection) -> None:
         """Look the queue up on Artemis and update its restrictions, or raise `LinkBroken`.
 
-        If the user may not ask, the queue keeps the restrictions of an earlier lookup, or else has none.
+        If the user may not ask, the queue keeps the restrictions of an earlier lookup, or else has the defaults.
         """
         if found := await connection.artemis_queue(self.name):
             self._artemis_queue, _ = found
             self._restrictions = artemis_restrictions(*found)
             self._examined_on = connection.number
         elif not self._examined_on:
-            self._restrictions = QueueRestrictions()
+            self._restrictions = UNREADABLE_ON_ARTEMIS
 
     def copy_need(self, info: QueueInfo | None, policy: Policy) -> CopyNeed | None:
         """For the runtime: return when this source publishes retry copies to itself, or None if it never does."""
         peer = self._broker.connection.peer
         counted = self._counted_by_broker and counts(peer, None if info is None else info.kind)
-        return copy_need(peer, policy, self._delays, default_delays=self._delays is DEFAULT_DELAYS, counted=counted)
+        if self._chooses_delays and self._is_shared:
+            return None
+        return copy_need(peer, policy, self._delays, default_delays=self._given_delays is None, counted=counted)
 
     def uncounted_copy_need(self) -> CopyNeed | None:
         """For the runtime: return when a retry that uses no attempt publishes a copy to this source, or None if it
@@ -585,25 +689,28 @@ class AmqpSource(Source[bytes]):
     def _check_support(
         self, connection: AmqpConnection, info: QueueInfo | None, subscription: str, policy: Policy
     ) -> None:
-        """Raise `LinkRefused` for settings that the broker does not support, and warn about risky ones."""
+        """Choose the delays for this queue. Raise `LinkRefused` for unsupported settings, and warn about risky ones."""
         kind = None if info is None else info.kind
         if kind == "stream":
             raise LinkRefused(STREAM_UNSUPPORTED)
+        if not self.at_most_once:
+            self._choice = choose_delays(self._given_delays, connection.peer, self._address, kind, self._restrictions)
+            if self._choice.delays != self._delays:
+                self._use_delays(self._choice.delays)
         # A failed lookup is no reason to refuse `Native`. This check runs again once the type is known.
         presumed = "quorum" if info is None and self._address.queue(connection.peer) else kind
         if isinstance(self._delays, Native) and not delays_natively(connection.peer, presumed):
             actual = connection.peer.name if kind is None else f"a {kind} queue on {connection.peer.name}"
             raise LinkRefused(
-                f"delays=Native() requires a quorum queue on RabbitMQ 4.3 or newer, not {actual}; use Hold(…) or "
-                "Copies() instead"
+                f"delays=Native() requires a quorum queue on RabbitMQ 4.3 or newer, not {actual}; leave "
+                "delays at its default"
             )
         if isinstance(self._address, Topic):
             if connection.peer.is_rabbitmq:
                 raise LinkRefused(
                     "cannot consume from a topic on RabbitMQ; bind a queue to the exchange and consume from that queue"
                 )
-            names_one_queue = connection.peer.is_artemis and is_qualified(self._address)
-            if policy.max_attempts is not None and not names_one_queue:
+            if policy.max_attempts is not None and self._is_shared and not self._chooses_delays:
                 self._warn_once(
                     subscription,
                     f"subscription {subscription!r}: retry copies for max_attempts={policy.max_attempts} are "
@@ -611,48 +718,35 @@ class AmqpSource(Source[bytes]):
                     "acknowledged the original; consume from a queue to avoid these duplicates",
                 )
 
-        if policy is READING_POLICY:
-            return
-        if info is not None:
-            has_dead_letter = policy.dead_letter is not None
-            warning = delivery_limit_warning(info, max_attempts=policy.max_attempts, has_dead_letter=has_dead_letter)
-            if warning is not None:  # logged on every attach, because the queue may have been redeclared
-                log.warning("subscription %r: %s", subscription, warning, extra=log_fields(subscription))
-
-        if not self.at_most_once:
+        if policy is not READING_POLICY and not self.at_most_once:
             self._check_overflow(subscription, policy)
             self._warn_of_keeping(info, subscription)
-            counted = self._counted_by_broker and counts(connection.peer, kind)
-            counts_with_copies = policy.max_attempts is not None and not counted
-            for warning in startup_warnings(
-                connection.peer,
-                info,
-                default_delays=self._delays is DEFAULT_DELAYS,
-                republishes=counts_with_copies or not isinstance(self._delays, Hold | Native),
-            ):
+            for warning in filter(None, self._risks(connection.peer, info, policy)):
                 self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
-            if connection.peer.is_artemis:
-                self._check_artemis_limit(subscription, policy)
-            if is_broker_j(connection.peer):
-                for warning in broker_j_warnings(policy, self._delays if retries(policy) else None):
-                    self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
 
-    def _check_artemis_limit(self, subscription: str, policy: Policy) -> None:
-        """Warn if Artemis's own delivery limit can remove a message before the policy has dealt with it."""
-        limit = self._restrictions.artemis_limit
-        warning = None
-        if self._isolates_where_possible:
-            warning = artemis_crash_warning(limit, policy, self._isolation_obstacle())
-        if warning is None and self._counted_by_broker:
-            warning = artemis_retry_warning(limit, policy)
-        if warning is not None:
-            self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
+    def _risks(self, peer: Peer, info: QueueInfo | None, policy: Policy) -> Iterator[str | None]:
+        """Yield the warning, or None, for each way in which this broker could spoil an at-least-once subscription."""
+        restrictions = self._restrictions
+        is_known = (info is not None or not peer.is_rabbitmq) and restrictions is not UNKNOWN_ON_ARTEMIS
+        if is_known and isinstance(self._delays, Hold):
+            yield held_delay_warning(policy, self._delays, is_chosen=not self._chooses_delays)
+        if info is not None:
+            yield delivery_limit_warning(peer, info)
+            if self.copy_need(info, policy) is not None or restrictions.delivery_limit.comes_first(policy):
+                yield routing_warning(info)
+        if peer.is_artemis and isinstance(self._address, Queue):
+            yield artemis_crash_warning(restrictions.artemis_limit, policy, self._isolation_obstacle())
+        if is_broker_j(peer):
+            yield from broker_j_warnings(policy, self._delays if retries(policy) else None)
 
     def _set_up_isolation(
         self, link: AmqpLink, connection: AmqpConnection, info: QueueInfo | None, subscription: str, policy: Policy
     ) -> None:
         """Tell the link whether its queue counts crashes, and have it warn of large messages on Artemis."""
         link.counts_crashes = self._counts_crashes(connection, info)
+        # Only a quorum queue keeps the annotations of *modified* with the message.
+        if info is not None and info.kind == "quorum" and policy.max_attempts is not None:
+            link.record_failures()
         if link.counts_crashes and connection.peer.is_artemis and policy is not READING_POLICY:
             link.on_arrivals = partial(self._warn_of_large_messages, subscription, policy)
 
@@ -662,14 +756,14 @@ class AmqpSource(Source[bytes]):
         This runs before the message reaches its handler. Start-up cannot know whether there will be such a message.
         """
         if any(len(each.raw) >= ARTEMIS_LARGE_MESSAGE for each in arrivals):
-            obstacle = f"Artemis does not report the deliveries of a job of {ARTEMIS_LARGE_MESSAGE:,} bytes or more"
+            obstacle = f"Artemis does not report the deliveries of messages from {ARTEMIS_LARGE_MESSAGE:,} bytes on"
             if warning := artemis_crash_warning(self._restrictions.artemis_limit, policy, obstacle):
                 self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
 
     def _check_overflow(self, subscription: str, policy: Policy) -> None:
         """Warn, or raise `LinkRefused`, if returning the waiting retries could overflow the queue's length limit.
 
-        `Copies` is never refused, because it is also the default of a subscription that has no delayed retries.
+        Only an explicit `Hold` or `Native` is refused, because it is the sign that a subscription has delayed retries.
         """
         most = self._most_waiting()
         length = self._restrictions.max_length
@@ -680,7 +774,7 @@ class AmqpSource(Source[bytes]):
             )
         elif not retries(policy) or self._restrictions.has_room(most, math.inf):
             return
-        elif most > length and not isinstance(self._delays, Copies):
+        elif most > length and isinstance(self._given_delays, Hold | Native):
             raise LinkRefused(
                 f"up to {most} delayed retries would wait in this process, but the queue has x-max-length {length}, so "
                 "RabbitMQ would discard some when a shutdown returns them; set max_attempts and dead_letter, or "
@@ -713,7 +807,7 @@ class AmqpSource(Source[bytes]):
 
     def _kept_for_at_most(self) -> str:
         """Return the words that tell how long a retry can wait in this process, or none if there is no limit."""
-        longest = self._delays.max_delay if isinstance(self._delays, Hold) else self._longest_kept
+        longest = self._delays.max_delay if isinstance(self._delays, Hold) else self._choice.longest_kept
         return "" if longest >= LONGEST_DELAY else f", for at most {longest / 60:g} minutes"
 
     def _link_properties(self, info: QueueInfo | None) -> dict[str, object]:  # noqa: ARG002 -- for `JobSource`

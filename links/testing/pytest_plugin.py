@@ -118,7 +118,7 @@ async def amqp_broker(embedded_amqp: EmbeddedBroker) -> AsyncIterator[AmqpBroker
     from links.amqp import AmqpBroker
 
     async with embedded_amqp.running():
-        yield AmqpBroker("amqp://localhost", durable=True, connect=embedded_amqp.connect)
+        yield AmqpBroker("amqp://localhost", connect=embedded_amqp.connect)
 
 
 @pytest.fixture

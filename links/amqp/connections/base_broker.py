@@ -20,7 +20,6 @@ from links.abc import Broker, log
 from links.amqp.addresses import Address, is_text
 from links.amqp.connections.connection import AmqpConnection
 from links.amqp.connections.dial import check_context, combined, dial, explain
-from links.amqp.connections.durability import DurabilityCheck
 from links.amqp.connections.liveness import DEFAULT_HEARTBEAT, watch
 from links.amqp.connections.passwords import PasswordFunction, keep_token_valid
 from links.amqp.connections.send_queue import SendQueue
@@ -56,7 +55,7 @@ class BaseBroker(Broker):
         ssl_context: ssl.SSLContext | None = None,
         container_id: str = DEFAULT_CONTAINER_ID,
         heartbeat: Duration = DEFAULT_HEARTBEAT,
-        durable: bool | None = None,
+        durable: bool = True,
         identity: str | None = None,
         retry_header: str = RETRY_HEADER,
         connect: Callable[[], Awaitable[trio.abc.Stream]] | None = None,
@@ -64,6 +63,8 @@ class BaseBroker(Broker):
         urls = list(url) if isinstance(url, Sequence) and not isinstance(url, str) else [url]
         if not urls:
             raise ValueError("url must be an AMQP URL or a non-empty list of them, not an empty list")
+        if type(durable) is not bool:
+            raise ValueError(f"durable must be True, which is the default, or False, not {durable!r}")
         names = {"container_id": container_id, "retry_header": retry_header}
         if identity is not None:
             names["identity"] = identity
@@ -80,7 +81,6 @@ class BaseBroker(Broker):
 
         super().__init__(", ".join(target.name for target in self._targets))
         self.durable = durable
-        self.durability_check = DurabilityCheck(self.name)
         self.identity = identity
         self.retry_header = retry_header
         self.user: bytes | None = None

@@ -9,25 +9,18 @@ from typing import Final
 
 from links.amqp.consuming.holding import WAIT_ELSEWHERE
 from links.amqp.consuming.restrictions import ArtemisLimit
-from links.amqp.vendors.rabbitmq import Peer, QueueInfo
+from links.amqp.vendors.rabbitmq import Peer, QueueInfo, releases_freely
 from settlement.amqp import Delays
-from settlement.backoff import Backoff
-from settlement.delays import Copies, Hold, Native, Scheduled
-from settlement.outcomes import Drop, RetryAfter
+from settlement.amqp_limits import ISOLATION_DELIVERIES
+from settlement.delays import Copies, Hold, Native
+from settlement.due_times import longest_delay
+from settlement.outcomes import Drop
 from settlement.policy import Policy, RetryDecision
 
-_SAFE_DELAYS: Final = "pass delays=Hold(…) or delays=Stored(…) to avoid that, or delays=Copies() to accept it"
-COPIES_IN_MEMORY: Final = f"delayed retries wait in memory, so a crash loses them; {_SAFE_DELAYS}"
 SAFE_OVERFLOW: Final = "declare the queue with x-overflow reject-publish or a dead-letter exchange"
-_ISOLATION_DELIVERIES: Final = 2
-"""The deliveries beyond `max_attempts` that a message needs if it kills its process.
-
-It is delivered once to be handled alone, and once more to be dead-lettered.
-"""
 _BRIEF_DELAY: Final = 60.0
-"""The longest delay, in seconds, that a job holds without a warning. An app's default settings stay below it."""
+"""The longest delay, in seconds, that a source holds without a warning."""
 _NO_LIMIT: Final = "set max-delivery-attempts to -1 for the queue's address"
-_BROKER_J_DELAYS: Final = "pass delays=Hold(…) or delays=Stored(…)"
 _REQUEUES: Final = "Qpid Broker-J requeues a rejected message, so"
 _ENDLESSLY: Final = "is redelivered at once, and without end unless the queue has maximumDeliveryAttempts"
 DROP_REQUEUES: Final = (
@@ -40,7 +33,7 @@ class CopyNeed(Enum):
     """When a subscription publishes retry copies. Each value completes the sentence "It does so if …"."""
 
     CERTAIN = "a message is retried"
-    ON_DELAY = "a handler returns RetryAfter"
+    ON_DELAY = "a retry is to wait in the broker"
     UNCOUNTED = "a message arrives without a delivery count"
     FREE_RETRY = "a breaker or RetryAfter(counted=False) returns a message"
 
@@ -56,8 +49,8 @@ def copy_need(peer: Peer, policy: Policy, delays: Delays, *, default_delays: boo
     Args:
         peer: The broker.
         policy: The subscription's policy.
-        delays: The source's setting.
-        default_delays: Whether `delays` was left at its default. Choosing it is a sign that delays are used.
+        delays: Where delayed retries wait.
+        default_delays: Whether the source has chosen `delays` itself. It can then do without copies.
         counted: Whether the broker counts the attempts.
     """
     if not retries(policy):
@@ -66,24 +59,26 @@ def copy_need(peer: Peer, policy: Policy, delays: Delays, *, default_delays: boo
     if capped and not counted:
         return CopyNeed.CERTAIN
     if not isinstance(delays, Hold | Native):
-        backs_off = any(isinstance(each, Backoff | RetryAfter) for each in policy.actions)
-        return CopyNeed.ON_DELAY if default_delays and not backs_off else CopyNeed.CERTAIN
+        return CopyNeed.ON_DELAY if default_delays else CopyNeed.CERTAIN
     return CopyNeed.UNCOUNTED if capped and not peer.is_rabbitmq else None
 
 
-def held_delay_warning(longest: float, hold: Hold, *, is_chosen: bool) -> str | None:
-    """Return a warning if a job's `longest` delay is too long to be held. `is_chosen` means the user set `hold`."""
+def held_delay_warning(policy: Policy, hold: Hold, *, is_chosen: bool) -> str | None:
+    """Return a warning if a delay that the user has set is too long to be held. `is_chosen` means they set `hold`."""
+    if policy.on_error is None and not policy.failures:
+        return None
+    longest = longest_delay(policy)
     waits = f"its retries wait up to {longest:g} s"
     if longest > hold.max_delay:
         remedy = f"raise Hold(max_delay=…), or {WAIT_ELSEWHERE}" if is_chosen else WAIT_ELSEWHERE
         return (
-            f"{waits}, but this queue's are held in the worker for at most {hold.max_delay:g} s, so a job can use up "
-            f"its attempts early; {remedy}"
+            f"{waits}, but this queue's are held in the worker for at most {hold.max_delay:g} s, so a message can use "
+            f"up its attempts early; {remedy}"
         )
     if longest > _BRIEF_DELAY and not is_chosen:
         return (
-            f"{waits}, and this queue's are held in the worker, so about {hold.max_held} failing jobs stop all others "
-            f"for that long; {WAIT_ELSEWHERE}"
+            f"{waits}, and this queue's are held in the worker, so about {hold.max_held} failing messages stop all "
+            f"others for that long; {WAIT_ELSEWHERE}"
         )
     return None
 
@@ -108,12 +103,10 @@ def broker_j_warnings(policy: Policy, delays: Delays | None) -> Iterator[str]:
 
     `delays` is None if the policy never retries.
     """
-    if isinstance(delays, Scheduled):
-        yield f"Qpid Broker-J ignores the annotation of Scheduled(…), so retries do not wait; {_BROKER_J_DELAYS}"
     if isinstance(delays, Copies):
         yield (
-            f"{_REQUEUES} with delays=Copies(), the default, each RetryAfter returns the original at once and also "
-            f"publishes a copy, which multiplies the message; {_BROKER_J_DELAYS}"
+            f"{_REQUEUES} with delays=Copies() each RetryAfter returns the original at once and also publishes a "
+            "copy, which multiplies the message; leave delays at its default, or pass delays=Stored(…)"
         )
     if policy.dead_letter is None and policy.max_attempts is not None:
         yield f"{_REQUEUES} a message that reaches max_attempts={policy.max_attempts} {_ENDLESSLY}; set dead_letter"
@@ -132,60 +125,48 @@ def overflow_warning(max_length: float, prefetch: int, *, includes_hold: bool) -
     )
 
 
-def startup_warnings(peer: Peer, info: QueueInfo | None, *, default_delays: bool, republishes: bool) -> Iterator[str]:
-    """Yield the warnings for an at-least-once subscription.
-
-    Args:
-        peer: The broker.
-        info: The RabbitMQ queue, if known.
-        default_delays: Whether `delays` was left at its default.
-        republishes: Whether a retry can publish a copy.
-    """
-    dead_letter = None if info is None else info.dead_letter
-    if default_delays and (dead_letter or peer.is_activemq):
-        yield (
-            "RetryAfter rejects the original and publishes a copy, so each delay can also send the message to "
-            f"{dead_letter or 'the dead-letter queue of the broker'}, and multiplies it if it is routed back; "
-            f"{_SAFE_DELAYS}"
-        )
-    if republishes and info is not None and dead_letter and "x-dead-letter-routing-key" not in info.arguments:
-        yield (
-            f"retry copies have the routing key {info.name!r}, so dead-letter {dead_letter} discards them unless a "
-            "binding matches that key; add such a binding, or declare the queue with x-dead-letter-routing-key"
-        )
-
-
-def artemis_retry_warning(limit: ArtemisLimit, policy: Policy) -> str | None:
-    """Return a warning if retries would reach Artemis's delivery limit before the policy's `max_attempts`."""
-    if policy.max_attempts is None or policy.max_attempts <= limit.deliveries:
+def routing_warning(info: QueueInfo) -> str | None:
+    """Return a warning if a RabbitMQ queue's dead-letter exchange may have no route for retry copies."""
+    if not info.dead_letter or "x-dead-letter-routing-key" in info.arguments:
         return None
     return (
-        f"{limit}, before max_attempts={policy.max_attempts} is reached; pass count='copies', or make sure that "
-        f"max-delivery-attempts is at least {policy.max_attempts}"
+        f"retry copies have the routing key {info.name!r}, so dead-letter {info.dead_letter} discards them unless a "
+        "binding matches that key; add such a binding, or declare the queue with x-dead-letter-routing-key"
+    )
+
+
+def delivery_limit_warning(peer: Peer, info: QueueInfo) -> str | None:
+    """Return a warning if a RabbitMQ queue can discard a message at its delivery limit before a copy renews it."""
+    limit = info.delivery_limit
+    if limit is None or info.dead_letter is not None:
+        return None
+    if not releases_freely(peer, info):
+        cause = f"{peer.name} counts each pause and shutdown against the messages in flight, without reporting that"
+    elif limit < ISOLATION_DELIVERIES:
+        cause = "a crash or a lost connection counts against every message in flight"
+    else:
+        return None
+    return (
+        f"queue {info.name!r} has no dead-letter exchange, so RabbitMQ discards a message at its delivery limit of "
+        f"{limit}, and {cause}. Declare the queue with x-dead-letter-exchange, or with x-delivery-limit -1 "
+        "(unlimited). If a RabbitMQ policy already sets either one, ignore this warning: clients cannot read policies"
     )
 
 
 def artemis_crash_warning(limit: ArtemisLimit, policy: Policy, obstacle: str | None) -> str | None:
-    """Return a warning if a job that kills its process can make Artemis remove the healthy jobs in flight with it.
+    """Return a warning if a message that kills its process can make Artemis remove the healthy ones in flight with it.
 
-    `obstacle` says why the source cannot isolate such a job, and is None if it can.
+    `obstacle` says why the source cannot isolate such a message, and is None if it can.
     """
-    if limit.deliveries == math.inf:
+    if limit.deliveries == math.inf or policy.max_attempts is None or policy.dead_letter is None:
         return None
     danger = f"{limit}, and a crash counts for every message in flight"
-    unprotected = f"{danger}. A job that kills its process can take healthy jobs with it"
-    if policy.isolate_crashes:
-        if obstacle is not None:
-            return f"{unprotected}, because {obstacle}; to keep them in the queue, {_NO_LIMIT}"
-        if policy.max_attempts is None or policy.dead_letter is None:
-            return f"{unprotected}; set both max_attempts and dead_letter, or {_NO_LIMIT}"
-        needed = policy.max_attempts + _ISOLATION_DELIVERIES
-        if needed > limit.deliveries:
-            return (
-                f"{danger}. With max_attempts={policy.max_attempts}, it takes {needed} deliveries to dead-letter a job "
-                "that kills its process and spare the others; lower max_attempts, or make sure that "
-                f"max-delivery-attempts is at least {needed}"
-            )
-    if limit.discards:
+    if policy.isolate_crashes and obstacle is not None:
+        return (
+            f"{danger}. A message that kills its process can take healthy ones with it, because {obstacle}; to keep "
+            f"them in the queue, {_NO_LIMIT}"
+        )
+    is_protected = policy.isolate_crashes and limit.deliveries > ISOLATION_DELIVERIES
+    if limit.discards and not is_protected:
         return f"{danger}; configure a dead-letter-address, or {_NO_LIMIT}"
     return None

@@ -1,4 +1,4 @@
-"""Passes the messages that wait in a job's link on to the next worker, when that link stops.
+"""Passes the messages that wait in a link on to the next worker, when that link stops.
 
 A message that is returned to its queue has no due time, and the broker may count an attempt. So each is replaced with a
 copy that carries both. One whose copy is not confirmed is released, which loses nothing, but can make it run early.

@@ -1,4 +1,4 @@
-"""The deliveries of a job whose handlers have finished, but which wait unsettled for a delay or a publish."""
+"""The deliveries whose handlers have finished, but which wait unsettled for a delay or a publish."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from links.amqp.vendors.rabbitmq import QueueInfo
 from settlement.prefetch import MAX_BYTES, replaceable
 
 MAX_HELD: Final = 1000
-"""How many retries a job holds unsettled during their delays, unless its source was given its own `delays`."""
+"""How many retries a source holds unsettled during their delays, unless it was given its own `delays`."""
 _MAX_HELD_IF_BOUNDED: Final = 100
-"""How many retries a job holds unsettled if its queue may have no room to take back `MAX_HELD` messages."""
+"""How many retries a source holds unsettled if its queue may have no room to take back `MAX_HELD` messages."""
 WAIT_ELSEWHERE: Final = (
     "let retries wait elsewhere: use a quorum queue with x-overflow reject-publish on RabbitMQ 4.3 or newer, or give "
-    "the job's source delays=Stored(…)"
+    "the source delays=Stored(…)"
 )
 _OPERATION: Final = "holding retries"
 _RECOVERED: Final = 0.9
@@ -52,7 +52,7 @@ class HoldLimit:
 
 
 def hold_limit(info: QueueInfo | None) -> HoldLimit:
-    """Return the limit on a job's held deliveries from a RabbitMQ queue. `info` is None if its settings are unknown.
+    """Return the limit on the held deliveries from a RabbitMQ queue. `info` is None if its settings are unknown.
 
     RabbitMQ leaves held messages out of a queue's length. A shutdown or a crash returns them all at once, and a queue
     that drops its head then removes the excess. A limit that a policy sets cannot be read, so it has no effect here.

@@ -8,11 +8,10 @@ fewer would only make that queue discard new messages instead. So, if the policy
 counted retry for which the queue has no room does not wait. Its message soon succeeds or is dead-lettered.
 
 For example, with `Copies()`, attempt 1 of a message ends with `RetryAfter(30)`, and RabbitMQ has a disk alarm. Nothing
-is sent to the broker. After 30 seconds the message joins the receiver's buffer again, and is handled as attempt 2. If
-the link stops before then, the message returns to its queue at once, as a failed delivery.
+is sent to the broker. After 30 seconds the message joins the receiver's buffer again, and is handled as attempt 2.
 
-A job's link also keeps the retries of `Hold`, and the messages that arrive before they are due. When it stops, it
-replaces them with copies (module `handing_over`).
+A link also keeps the retries of `Hold`, and the messages that arrive before they are due. If it consumes from a queue
+of a known broker, it replaces what it keeps with copies when it stops (module `handing_over`).
 """
 
 from __future__ import annotations
@@ -33,12 +32,13 @@ from links.amqp.connections.base_broker import BaseBroker
 from links.amqp.connections.connection import ALARM
 from links.amqp.consuming.handing_over import HandOver, WaitingRetry
 from links.amqp.consuming.holding import HoldLimit
+from links.amqp.deliveries import recording
 from links.amqp.engine.events import FAILED, RELEASED
 from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
 from links.amqp.publisher import AmqpPublisher
 from links.base.publishing import Confirmation
-from links.errors import LinkError, LinkRefused, PublishNotAccepted
+from links.errors import LinkError, PublishNotAccepted
 from settlement.amqp import Kept
 from settlement.delivery import OutgoingMessage
 from settlement.prefetch import MAX_BYTES, MIB, replaceable
@@ -58,15 +58,12 @@ _RECOVERY_TIME: Final = 5.0
 
 
 class CopyPublisher(AmqpPublisher):
-    """Publishes a source's retry copies. While the broker blocks publishers it refuses them, instead of waiting.
+    """Publishes a source's retry copies. While the broker blocks publishers it refuses them, instead of waiting."""
 
-    The copies `of_job` are durable even if their originals were not, and carry their due times.
-    """
+    _writes_due_times = True
 
-    def __init__(self, broker: BaseBroker, address: Address, *, annotation: str | None, of_job: bool) -> None:
+    def __init__(self, broker: BaseBroker, address: Address, *, annotation: str | None) -> None:
         super().__init__(broker, address, annotation=annotation)
-        self._durable = of_job
-        self._writes_due_times = of_job
         self.refusal: str | None = None
         """Why the latest copy was refused, if it was."""
         self._refused_at = -math.inf
@@ -83,27 +80,23 @@ class CopyPublisher(AmqpPublisher):
     async def send(self, message: OutgoingMessage) -> None:
         """Publish a retry copy, and remember in `refusal` whether the broker took it.
 
-        Unlike `AmqpPublisher.send`, this raises `LinkRefused` for a refused link, which consuming would not cure.
-
         Cancellation:
             The message may or may not be published.
         """
         await self._broker.until_up()
         try:
             await self._refuse_if_blocked()
-            await super().send(attrs.evolve(message, durable=True) if self._durable else message)
+            await super().send(message)
         except PublishNotAccepted as error:
-            if isinstance(error.__cause__, LinkRefused):
-                raise LinkRefused(str(error)) from error
             self.refusal = str(error)
             self._refused_at = trio.current_time()
             raise
         self.refusal = None
 
     async def start(self, message: OutgoingMessage) -> Confirmation:
-        """Send a durable copy without waiting for its confirmation. Cancellation: it is not sent."""
+        """Send a copy without waiting for its confirmation. Cancellation: it is not sent."""
         await self._refuse_if_blocked()
-        return await self.start_publish(attrs.evolve(message, durable=True))
+        return await self.start_publish(message)
 
     async def _refuse_if_blocked(self) -> None:
         """Raise `PublishNotAccepted` if RabbitMQ has an alarm, or if ActiveMQ gives the sender link no credit.
@@ -142,6 +135,8 @@ class KeptMessages:
         """Returns how many messages may wait without reducing the credit, if that differs from `MAX_KEPT`."""
         self.has_slots = False
         """Whether the link's credit includes the room for waiting messages, so that each of them reduces it."""
+        self.records_failures = False
+        """Whether a message that returns to its queue after a failure is marked with that attempt."""
         self._size = 0
         """The bytes of the waiting messages."""
         self._delay_skipped_at = -math.inf
@@ -233,8 +228,8 @@ class KeptMessages:
                 retry = heapq.heappop(self._waiting)
                 self._size -= len(retry.arrival.raw)
                 if retry.returns:
-                    self.attempts.pop(retry.arrival, None)
-                    self._receiver.settle(retry.arrival, FAILED)
+                    failed = self.attempts.pop(retry.arrival) - 1
+                    self._receiver.settle(retry.arrival, recording(FAILED, failed) if self.records_failures else FAILED)
                     returned()
                 else:
                     self._receiver.on_arrived([retry.arrival])

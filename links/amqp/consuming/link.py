@@ -41,7 +41,7 @@ from links.amqp.consuming.keeping import KeptMessages
 from links.amqp.consuming.queue_type_probe import QueueTypeProbe
 from links.amqp.consuming.read_ahead import ReadAhead
 from links.amqp.consuming.timeouts import RepeatedLosses
-from links.amqp.deliveries import disposition, received, without_inherited_count
+from links.amqp.deliveries import disposition, received, recording, with_crash_evidence
 from links.amqp.engine.events import ACCEPTED, FAILED, Disposition, State
 from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
@@ -68,14 +68,6 @@ _CREDIT_PER_EXTRA_DELIVERY: Final = 100
 """The credit of a link that reads ahead, divided by this number, is how far `receive` may exceed `prefetch`."""
 
 
-def _disposition(received: Received[bytes], action: object, wall: float) -> Disposition:
-    """Return the disposition that settles a delivery. `wall` is the Unix time from which a delay starts."""
-    if received.interrupted and action == Modified():
-        # A drain that gives up on a dead letter costs no attempt, or two restarts would look like a crashing handler.
-        return _UNCOUNTED
-    return disposition(action, wall)
-
-
 class AmqpLink(Link[bytes]):
     """Receives and settles a subscription's deliveries on one AMQP receiver, from attach to detach."""
 
@@ -97,8 +89,6 @@ class AmqpLink(Link[bytes]):
         connection: AmqpConnection | None = None,
         subscription: str | None = None,
     ) -> None:
-        self.on_delayed_copy: Callable[[], None] | None = None
-        """Called when a delivery is settled although its retry copy has not been published yet."""
         self.on_arrivals: Callable[[Sequence[Arrival]], None] | None = None
         """Called with the messages that `receive` is about to return."""
         self.on_drop: Callable[[], None] | None = None
@@ -155,7 +145,7 @@ class AmqpLink(Link[bytes]):
         """
         self._held = HeldDeliveries(limit, self._report)
 
-    def keep_for_job(self, start_copy: StartCopy, limit: Callable[[], HoldLimit], *, has_slots: bool) -> None:
+    def hand_over_kept(self, start_copy: StartCopy, limit: Callable[[], HoldLimit], *, has_slots: bool) -> None:
         """Let up to `limit()` kept messages wait, and replace them with copies when the link stops.
 
         With `has_slots`, the subscription's limit includes the room for them.
@@ -163,6 +153,10 @@ class AmqpLink(Link[bytes]):
         self._kept.hand_over = HandOver(self._receiver, start_copy)
         self._kept.limit = limit
         self._kept.has_slots = has_slots
+
+    def record_failures(self) -> None:
+        """Mark each message that is returned after a failure, so that a lower retry limit takes that for no crash."""
+        self._kept.records_failures = True
 
     def _report(self, operation: str, reason: str | None) -> None:
         """Call the link's current `degraded` callback, which the runtime replaces after the attach."""
@@ -211,7 +205,7 @@ class AmqpLink(Link[bytes]):
         if self.counts_crashes and self.max_attempts < math.inf:
             for index, each in enumerate(deliveries):
                 if each.delivery.attempt > self.max_attempts:
-                    deliveries[index] = without_inherited_count(each)
+                    deliveries[index] = with_crash_evidence(each)
         if self._kept.attempts:
             deliveries = [*map(self._kept.restore_attempt, deliveries)]
         if not self._at_most_once:
@@ -368,8 +362,6 @@ class AmqpLink(Link[bytes]):
             arrivals.append(arrival)
             if type(settlement.plan.verb) is not Accepted:
                 all_accepted = False
-                if settlement.plan.after and self.on_delayed_copy is not None:
-                    self.on_delayed_copy()
                 if self.on_drop is not None and settlement.plan.line is FinalStatus.DROPPED:
                     self.on_drop()
 
@@ -386,7 +378,7 @@ class AmqpLink(Link[bytes]):
                 if type(action) is Kept:
                     applied = self._keep(settlement.received, action)
                 else:
-                    applied = receiver.settle(arrival, _disposition(settlement.received, action, wall))
+                    applied = receiver.settle(arrival, self._disposition(settlement.received, action, wall))
                 if not applied:
                     skipped.append(arrival)
 
@@ -407,6 +399,16 @@ class AmqpLink(Link[bytes]):
         for index, verdict in expired:
             verdicts[index] = verdict
         return verdicts
+
+    def _disposition(self, received: Received[bytes], action: object, wall: float) -> Disposition:
+        """Return the disposition that settles a delivery. `wall` is the Unix time from which a delay starts."""
+        if received.interrupted and action == Modified():
+            # A drain that gives up on a dead letter costs no attempt, or two restarts would look like a crash.
+            return _UNCOUNTED
+        sent = disposition(action, wall)
+        attempt = received.delivery.attempt
+        # From the last attempt on, only a dead letter that was given up returns. Its attempt may have been a crash.
+        return recording(sent, attempt) if self._kept.records_failures and attempt < self.max_attempts else sent
 
     def _keep(self, received: Received[bytes], action: Kept) -> bool:
         """Keep a message unsettled, to redeliver it after its delay. Return False if it is already settled."""

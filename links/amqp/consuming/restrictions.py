@@ -11,7 +11,8 @@ import attrs
 from links.amqp.capacity import drops_head, drops_when_full, usable_part
 from links.amqp.consuming.holding import MAX_HELD, HoldLimit, hold_limit
 from links.amqp.vendors.artemis import ArtemisQueue
-from links.amqp.vendors.rabbitmq import Peer, QueueInfo, releases_freely
+from links.amqp.vendors.rabbitmq import DEFAULT_DELIVERY_LIMIT, Peer, QueueInfo, releases_freely
+from settlement.amqp_limits import DeliveryLimit
 from settlement.prefetch import MAX_BYTES, MAX_PREFETCH
 
 _DEFAULT_MAX_DELIVERY_ATTEMPTS: Final = 10
@@ -59,9 +60,10 @@ class QueueRestrictions:
             Unsettled messages do not count until they are returned.
         max_bytes: The bytes of ready messages beyond which the queue discards some, without dead-lettering them.
         max_prefetch: How far the credit of a job may grow. It is 0 if releasing a message could harm it or another.
-        max_held: The limit on the retries that a job holds unsettled, unless its source sets `delays`.
+        max_held: The limit on the retries that a source holds unsettled, unless it was given `delays`.
         no_isolation: Why an Artemis queue does not allow a suspect of a crash to be handled alone, if it does not.
-        artemis_limit: The delivery limit, if the broker is Artemis.
+        delivery_limit: The broker's limit on the deliveries of a message. If it cannot be read, this is the default.
+        artemis_limit: What Artemis has reported about that limit, for warnings.
     """
 
     no_native: str | None = None
@@ -73,6 +75,7 @@ class QueueRestrictions:
     max_prefetch: int = 0
     max_held: HoldLimit = HoldLimit(MAX_HELD, MAX_BYTES)
     no_isolation: str | None = None
+    delivery_limit: DeliveryLimit = DeliveryLimit()
     artemis_limit: ArtemisLimit = ArtemisLimit()
 
     @property
@@ -90,7 +93,10 @@ class QueueRestrictions:
         return count <= self.max_length / 2 and size <= self.max_bytes / 2
 
 
-UNKNOWN_ON_ARTEMIS: Final = QueueRestrictions(
+UNREADABLE_ON_ARTEMIS: Final = QueueRestrictions(delivery_limit=DeliveryLimit(_DEFAULT_MAX_DELIVERY_ATTEMPTS))
+"""The restrictions of an Artemis topic, and of a queue whose settings the user may not read."""
+UNKNOWN_ON_ARTEMIS: Final = attrs.evolve(
+    UNREADABLE_ON_ARTEMIS,
     no_copies="its settings are not known yet",
     needs_consumer=True,
     requeues=False,
@@ -105,11 +111,15 @@ def rabbitmq_restrictions(peer: Peer, info: QueueInfo | None) -> QueueRestrictio
         return QueueRestrictions()
     if info is None:
         return QueueRestrictions(
-            no_native="its settings are not known yet", needs_consumer=True, max_held=hold_limit(None)
+            no_native="its settings are not known yet",
+            needs_consumer=True,
+            max_held=hold_limit(None),
+            delivery_limit=DeliveryLimit(DEFAULT_DELIVERY_LIMIT + 1),
         )
     # Delayed messages count towards the limit, but only ready ones can be dropped, and RabbitMQ 4.3 tries for ever.
     freezes = "it has a length limit without x-overflow reject-publish, at which delayed messages can freeze RabbitMQ"
     limits: Mapping[str, object] = info.arguments if drops_head(info) and info.dead_letter is None else {}
+    deliveries = math.inf if info.delivery_limit is None else info.delivery_limit + 1
     return QueueRestrictions(
         no_native=freezes if drops_head(info) else None,
         needs_consumer=info.auto_delete or "x-expires" in info.arguments,
@@ -117,6 +127,7 @@ def rabbitmq_restrictions(peer: Peer, info: QueueInfo | None) -> QueueRestrictio
         max_bytes=usable_part(limits.get("x-max-length-bytes"), consumers=0),
         max_prefetch=_max_prefetch(peer, info),
         max_held=hold_limit(info),
+        delivery_limit=DeliveryLimit(deliveries, dead_letters=info.dead_letter is not None),
     )
 
 
@@ -149,12 +160,14 @@ def artemis_restrictions(queue: ArtemisQueue, settings: Mapping[str, Any]) -> Qu
         no_isolation = "a last-value queue can discard a message that is returned to it"
     elif settings.get("redeliveryDelay"):
         no_isolation = "the address has a redelivery-delay"
+    limit = _artemis_limit(settings)
     return QueueRestrictions(
         no_copies=no_copies,
         needs_consumer=needs_consumer,
         requeues=not queue.last_value,
         no_isolation=no_isolation,
-        artemis_limit=_artemis_limit(settings),
+        delivery_limit=DeliveryLimit(limit.deliveries, dead_letters=not limit.discards),
+        artemis_limit=limit,
     )
 
 

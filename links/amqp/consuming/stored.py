@@ -69,7 +69,7 @@ class StoringPublisher(Publisher):
 
 def _without_delay(message: OutgoingMessage) -> OutgoingMessage:
     """Return the message as it will be published once it is due."""
-    return attrs.evolve(message, deliver_after=None, durable=True)
+    return attrs.evolve(message, deliver_after=None)
 
 
 def check_broker(delivery: Delivery[Any], broker: BaseBroker) -> None:
@@ -112,4 +112,4 @@ def message_of(delivery: Delivery[Any]) -> OutgoingMessage:
         raise ValueError(f"the row's payload is not an AMQP message: {error}") from None
     if not delivery.body:
         raise ValueError("the row's payload is not an AMQP message: it is empty")
-    return Encoded(delivery.body, durable=True)
+    return Encoded(delivery.body)

@@ -1,4 +1,4 @@
-"""The publisher of a job, whose messages are durable, and can have a due time and a priority."""
+"""The publisher of a job, whose messages can have a due time and a priority."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class _Unsupported(PublishNotAccepted):
 
 
 class JobPublisher(AmqpPublisher):
-    """A job's publisher, which marks every message as durable, unless the broker has `durable=False`.
+    """A job's publisher, which checks that the queue honours a message's delay and priority.
 
     It warns once if Artemis may not keep the jobs, unless the queue `is_own`, which means that the job names it as its
     source. With `has_priorities`, every message gets a priority. `at_most_once` is that of the job's source.
@@ -96,17 +96,17 @@ class JobPublisher(AmqpPublisher):
             raise ValueError(str(error)) from None
 
     async def start_publish(self, message: OutgoingMessage) -> Confirmation:
-        """For the runtime: check a message's options, and send it as durable. Cancellation: it may have been sent."""
+        """For the runtime: check a message's options, and send it. Cancellation: it may have been sent."""
         if message.deliver_after is not None or message.priority is not None:
             message = await self._checked(message)
         elif message.key is not None and not self._broker.connection_count:
             await self._broker.until_up()  # How a key is encoded depends on the broker.
-        confirmation = await super().start_publish(attrs.evolve(message, durable=True))
+        confirmation = await super().start_publish(message)
         if not self._is_reviewed:
             self._is_reviewed = True
             queue = self._broker.connection.destination(self.address)  # Attaching the link has looked it up.
             if queue is not None:
-                durable = self._broker.durable is not False
+                durable = self._broker.durable
                 warning = sharing_problem(self.name, queue) or job_warning(self.name, queue, durable=durable)
                 if warning is not None:
                     log.warning("job %r: %s", self.name, warning)

@@ -1,26 +1,18 @@
-"""The source of a job, which loses no message and calls no handler early, whatever the broker turns out to be."""
+"""The source of a job, which adds to a plain source what an app knows about its queues and handlers."""
 
 # ruff: noqa: SLF001 -- `JobSource` reads the options of an instance of its base class
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, cast
 
-import attrs
-
-from links.abc import READING_POLICY, Link, Lost, Received
+from links.abc import READING_POLICY, Link, Lost
 from links.amqp.addresses import Queue
 from links.amqp.connections.connection import AmqpConnection
-from links.amqp.consuming.advice import early_cause, held_delay_warning, is_broker_j
-from links.amqp.consuming.holding import MAX_HELD, HoldLimit, hold_limit
 from links.amqp.consuming.link import AmqpLink
-from links.amqp.consuming.restrictions import UNKNOWN_ON_ARTEMIS
 from links.amqp.consuming.timeouts import RepeatedLosses, own_timeout, timeout_properties
-from links.amqp.deliveries import can_be_counted, delivery_time
-from links.amqp.engine.events import DELIVERY_TIME
-from links.amqp.engine.handles import Arrival
 from links.amqp.jobs.suitability import (
     dead_letter_problem,
     job_warning,
@@ -28,31 +20,16 @@ from links.amqp.jobs.suitability import (
     priority_problem,
     sharing_problem,
 )
-from links.amqp.source import DEFAULT_DELAYS, AmqpSource
-from links.amqp.vendors.rabbitmq import QueueInfo, delays_natively, has_consumer_timeout
-from links.amqp.wire.sections import was_acquired
-from links.base.publishing import Confirmation
-from links.due_times import DueTimes
-from links.errors import LinkBroken, LinkRefused, PublishNotAccepted
-from settlement.amqp import Accepted, Delays, Kept, SettlementAction
-from settlement.amqp_jobs import Waiting, copy_due_in, decide_early, kept_by_link
-from settlement.delays import Hold, Native, Scheduled
+from links.amqp.source import AmqpSource
+from links.amqp.vendors.rabbitmq import QueueInfo, has_consumer_timeout
+from links.errors import LinkBroken, LinkRefused
+from settlement.amqp import Accepted, SettlementAction
 from settlement.delivery import Delivery
-from settlement.due_times import DUE_HEADER, LONGEST_DELAY, longest_delay
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Drop, Duration, Outcome
 from settlement.plans import Plan
 from settlement.policy import Policy
-from settlement.prefetch import MAX_BYTES
 
-_HOLD: Final = Hold(MAX_HELD)
-"""The delays of a queue that may take an unsettled message back, after a time that clients cannot read."""
-_UNLIMITED_HOLD: Final = Hold(MAX_HELD, max_delay=LONGEST_DELAY)
-_AT_A_TIME: Final = Scheduled(DELIVERY_TIME)
-"""The delays on Artemis, which would begin a relative delay again at each of its restarts."""
-_AFTER_A_DELAY: Final = Scheduled("x-opt-delivery-delay")
-_DUE_HEADER_NAME: Final = DUE_HEADER.encode()
-_DELIVERY_TIME_NAME: Final = DELIVERY_TIME.encode()
 _DISCARD: Final[Plan[SettlementAction]] = Plan(FinalStatus.DROPPED, Accepted())
 """The plan for a job's `Drop`, which accepts the message instead of rejecting it.
 
@@ -61,42 +38,28 @@ A rejected message would reach the dead letters, without a cause, and a replay w
 
 
 class JobSource(AmqpSource):
-    """A job's source, which copies the options of the source `like`, and chooses safe `delays` if that has none.
+    """A job's source, which copies the options of the source `like`.
 
-    The delays are chosen at each attach, to suit the broker and the queue.
-
-    The runtime reads `limit` before the queue is known, so the limit always has room for `Hold`. The link asks
-    for more deliveries only as it holds some, or, without a `credit`, as its handlers prove to be quick.
+    Without a `credit`, its link asks for more deliveries as its handlers prove to be quick.
 
     Unless `like` `is_own`, which means that the job names it as its source, the queue only has the job's name. It may
     then have been made for something else, so its settings on Artemis are checked. With `has_priorities`, a queue that
     cannot honour them is refused.
     """
 
-    _is_job = True
-    _isolates_where_possible = True
-
     def __init__(self, like: AmqpSource, *, is_own: bool = False, has_priorities: bool = False) -> None:
         self._is_own = is_own
         self.has_priorities = has_priorities
-        self._chooses_delays = like._delays is DEFAULT_DELAYS and not like.at_most_once
-        """Whether this source chooses its `delays` at each attach, because the application set none."""
         super().__init__(
             like._broker,
             like.address,
-            delays=_HOLD if self._chooses_delays else like._delays,
+            delays=like._given_delays,
             settle=like._settle,
             credit=like._credit,
             count="broker" if like._counted_by_broker else "copies",
         )
         self._dead_letter_checked = False
         """Whether an attach has passed the check of the dead-letter queue, which later attaches skip."""
-        self.has_due_times = not self.at_most_once
-        self._due_times = DueTimes(self.name)
-        self._waiting = Waiting()
-        """How the queue's messages can wait. Each attach sets this."""
-        self._keeps_held = False
-        """Whether the link keeps the retries of `Hold`, and replaces what it keeps with copies when it stops."""
         self._within = 0.0
         """The time limit of the job's handler, in seconds, or 0 if it has none."""
 
@@ -115,64 +78,15 @@ class JobSource(AmqpSource):
             return _DISCARD
         return super().decide(outcome, delivery, policy)
 
-    def _keeping(self, plan: Plan[SettlementAction], retry: Kept, *, always: bool = False) -> Plan[SettlementAction]:
-        plan = super()._keeping(plan, retry, always=always)
-        return kept_by_link(plan, retry) if self._keeps_held else plan
-
-    def plan_early(self, batch: Sequence[Received[Any]], policy: Policy) -> dict[Received[Any], Plan[Any]]:  # noqa: ARG002
-        """Plan how the messages that are not due yet go on waiting; see `links.abc.Source.plan_early`."""
-        plans: dict[Received[Any], Plan[Any]] = {}
-        for received in batch:
-            raw = received.token.raw
-            # This runs for every message. Searching for the names is cheaper than parsing the sections before the body.
-            before_body = raw[: len(raw) - len(received.delivery.body)]
-            if _DUE_HEADER_NAME not in before_body and _DELIVERY_TIME_NAME not in before_body:
-                continue
-            if plan := self._plan_if_early(received.delivery, received.token):
-                plans[received] = plan
-        return plans
-
-    def _plan_if_early(self, delivery: Delivery[Any], arrival: Arrival) -> Plan[SettlementAction] | None:
-        """Return how a message that may have a due time goes on waiting, or None if it is due."""
-        if arrival.has_waited:
-            return None
-        raw = arrival.raw
-        header = delivery.headers.get(DUE_HEADER)
-        annotation = delivery_time(raw)
-        by_header = 0.0 if header is None else self._due_times.time_left(delivery, header)
-        by_annotation = 0.0 if annotation is None else self._due_times.time_left(delivery, annotation)
-        left = max(by_header, by_annotation)
-        if not left:
-            return None
-
-        waiting = self._waiting
-        if waiting.native:
-            # RabbitMQ observes the annotation only when a message is returned, and not when it is published.
-            was_ignored = by_annotation > 0 and was_acquired(raw)
-        else:
-            was_ignored = isinstance(self._delays, Scheduled) and (by_annotation > 0 or not waiting.scheduled)
-        if was_ignored:
-            self._due_times.warn_of_early(delivery, left, early_cause(self._broker.connection.peer))
-        if not can_be_counted(delivery):
-            waiting = attrs.evolve(waiting, copies=False)
-        return decide_early(delivery, left, self._facts, waiting, was_ignored=was_ignored)
-
-    async def _start_copy(self, delivery: Delivery[bytes], delay: float, attempt: int) -> Confirmation:
-        """Send the copy that replaces a kept message, or raise `LinkError`. Cancellation: it is not sent."""
-        if self._restrictions.no_copies is not None:
-            raise PublishNotAccepted(self._restrictions.no_copies)
-        return await self._copies.start(copy_due_in(delay, delivery, attempt, self._broker.retry_header))
-
     def _check_support(
         self, connection: AmqpConnection, info: QueueInfo | None, subscription: str, policy: Policy
     ) -> None:
-        """Choose the delays for this queue, if the application set none, and then check the settings."""
+        """Check the settings as for any source, and also that the queue suits the job."""
         if self._artemis_queue is not None and not self._is_own and policy is not READING_POLICY:
             if problem := sharing_problem(self.name, self._artemis_queue):
                 raise LinkRefused(problem)
-            if warning := job_warning(self.name, self._artemis_queue, durable=self._broker.durable is not False):
+            if warning := job_warning(self.name, self._artemis_queue, durable=self._broker.durable):
                 self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
-        self._choose_waiting(connection, info)
         super()._check_support(connection, info, subscription, policy)
         if policy is READING_POLICY:
             return
@@ -180,10 +94,6 @@ class JobSource(AmqpSource):
         is_known = info is not None or not connection.peer.is_rabbitmq
         if self.has_priorities and is_known and (problem := priority_problem(connection.peer, info, 0)):
             raise LinkRefused(problem)
-        if is_known and self._restrictions is not UNKNOWN_ON_ARTEMIS and isinstance(self._delays, Hold):
-            warning = held_delay_warning(longest_delay(policy), self._delays, is_chosen=not self._chooses_delays)
-            if warning is not None:
-                self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
         timeout = own_timeout(info)
         if timeout is not None and timeout < self._within and self._link_properties(info):
             self._warn_once(
@@ -193,77 +103,16 @@ class JobSource(AmqpSource):
                 "one; lower within, or raise that timeout",
             )
 
-    def _choose_waiting(self, connection: AmqpConnection, info: QueueInfo | None) -> None:
-        """Choose how the messages of this queue wait: on the broker where that is known to be safe."""
-        peer = connection.peer
-        kind = None if info is None else info.kind
-        # An unknown broker may put expiring locks on messages, or discard a copy as a duplicate.
-        is_tested = not peer.may_lock or is_broker_j(peer)
-        hold = _UNLIMITED_HOLD if is_tested and not has_consumer_timeout(peer, kind) else _HOLD
-        self._longest_kept = hold.max_delay
-        self._keeps_held = is_tested and self._address.queue(peer) is not None and not self.at_most_once
-        native = delays_natively(peer, kind) and not self._restrictions.no_native
-        copies = self._keeps_held and not self._restrictions.no_copies
-
-        if self._chooses_delays:
-            delays: Delays = hold
-            if native:
-                delays = Native()
-            elif peer.is_activemq and copies:
-                delays = _AT_A_TIME if peer.is_artemis else _AFTER_A_DELAY
-            if delays != self._delays:
-                self._use_delays(delays)
-        self._waiting = Waiting(native, peer.is_artemis and self._delays == _AT_A_TIME, copies)
-
-    @property
-    def _holds_by_default(self) -> bool:
-        """Whether this source has chosen `Hold` itself."""
-        return self._chooses_delays and isinstance(self._delays, Hold)
-
-    def _size_prefetch(self, link: AmqpLink, policy: Policy) -> None:
-        """Set a new link's `prefetch`, and let it grow with the handlers' pace where that is safe."""
-        if policy is READING_POLICY:
-            return
-        credit = int(link.limit) - (self.held or 0)
+    def _size_prefetch(self, link: AmqpLink, credit: int) -> None:
+        """Let a new link's `prefetch` grow with the handlers' pace where that is safe."""
         most = self._restrictions.max_prefetch
         fixed = self._credit is not None or self.at_most_once
         # A link for a breaker's probe or a crash suspect takes single messages, so it has no `credit` to spare. A link
         # that stays attached in a pause would keep all that it has read ahead from other consumers.
         if 1 < credit < most and link.detaches_on_pause and not fixed:
             link.read_ahead(slots=credit // 2, limit=most)
-        elif self._chooses_delays and credit > 0:
-            link.prefetch = credit
-        if link.prefetch is not None:
-            link.replace_held(self._hold_limit)
-        if self._keeps_held:
-            has_slots = link.prefetch is None and self.held is not None and credit > 0
-            link.keep_for_job(self._start_copy, self._kept_limit, has_slots=has_slots)
-
-    def _kept_limit(self) -> HoldLimit:
-        """Return the limit on the messages that the link keeps until they are due."""
-        if isinstance(self._delays, Hold) and not self._chooses_delays:
-            return HoldLimit(self._delays.max_held, MAX_BYTES)
-        return self._hold_limit()
-
-    def _hold_limit(self) -> HoldLimit:
-        """Return the limit on the deliveries that wait unsettled for a delay or a publish.
-
-        The queue's settings decide it only if this source has chosen `Hold` itself.
-        """
-        if self._holds_by_default:
-            return self._restrictions.max_held
-        return HoldLimit(max(self.held or 0, MAX_HELD), MAX_BYTES)
-
-    def most_unsettled(self, limit: int, info: QueueInfo | None) -> int:
-        """Return the most unsettled deliveries that a subscription with this `limit` has on this RabbitMQ queue."""
-        if self._chooses_delays and info is not None:
-            return limit - MAX_HELD + hold_limit(info).count
-        return limit
-
-    def _most_waiting(self) -> int:
-        if self._holds_by_default:
-            return self._restrictions.max_held.count
-        return super()._most_waiting()
+        else:
+            super()._size_prefetch(link, credit)
 
     @asynccontextmanager
     async def attach(
@@ -308,7 +157,7 @@ class JobSource(AmqpSource):
         queue, _ = found
         if problem := dead_letter_problem(to, queue):
             raise self._add_context(subscription, LinkRefused(problem))
-        if warning := loss_warning(to, queue, durable=self._broker.durable is not False):
+        if warning := loss_warning(to, queue, durable=self._broker.durable):
             self._warn_once(subscription, f"subscription {subscription!r}: {warning}; choose another dead_letter")
 
     async def _require_dead_letter_queue(self, connection: AmqpConnection, subscription: str, policy: Policy) -> None:

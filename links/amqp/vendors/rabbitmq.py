@@ -30,7 +30,6 @@ _UNKNOWN_VERSION: Final = ()
 """The `Peer.version` of a broker that reports none. It sorts before every real version."""
 _FIRST_WITH_MODIFIED: Final = (4,)
 _FIRST_RENEWING_TOKENS: Final = (4, 1)
-_FIRST_TRANSIENT_BY_DEFAULT: Final = (4, 2)
 _FIRST_WITH_DELAY: Final = (4, 3)
 _FIRST_WITH_FREE_RELEASE: Final = (4, 3)
 _FIRST_COUNTING_CLASSIC: Final = (4, 3)
@@ -221,49 +220,3 @@ def releases_freely(peer: Peer, info: QueueInfo | None) -> bool:
     """Return whether a message can be released any number of times without reaching a delivery limit."""
     unlimited = info is not None and info.delivery_limit is None
     return unlimited or not peer.is_rabbitmq or peer.version >= _FIRST_WITH_FREE_RELEASE
-
-
-def persists_by_default(peer: Peer, kind: str | None) -> bool:
-    """Return whether a message without a header section survives a restart in a queue of this kind (None: unknown).
-
-    Quorum queues and streams persist everything. RabbitMQ 4.0 and 4.1 treat such a message as durable in any queue.
-    """
-    if not peer.is_rabbitmq:
-        return False
-    if kind in ("quorum", "stream"):
-        return True
-    return _UNKNOWN_VERSION < peer.version < _FIRST_TRANSIENT_BY_DEFAULT
-
-
-def delivery_limit_warning(info: QueueInfo, *, max_attempts: int | None, has_dead_letter: bool) -> str | None:
-    """Return a warning if the queue has a delivery limit but no dead-letter exchange, or the limit is too low.
-
-    No `Policy` can prevent such a queue from discarding messages. RabbitMQ also counts deliveries that end without an
-    outcome (a crash, a lost connection and, on 4.0, a detach), so one message that crashes the process affects every
-    message in flight. The warning also mentions if retries alone can reach the limit. A limit of N allows N + 1
-    deliveries.
-    """
-    limit = info.delivery_limit
-    if limit is None:
-        return None
-    if info.dead_letter is not None:
-        if not has_dead_letter or max_attempts is None or max_attempts <= limit + 1:
-            return None
-        return (
-            f"queue {info.name!r} has a delivery limit of {limit}, so RabbitMQ can dead-letter a message before it has "
-            f"had max_attempts={max_attempts}, without its cause; lower max_attempts, or raise x-delivery-limit"
-        )
-    deliveries = "1 delivery" if limit == 0 else f"{limit + 1} deliveries"
-    if max_attempts is None:
-        retries = "" if has_dead_letter else " Retries can also reach the limit, because max_attempts is not set."
-    elif limit < max_attempts:
-        retries = f" Retries can also reach the limit, because it is below max_attempts={max_attempts}."
-    else:
-        retries = ""
-    return (
-        f"queue {info.name!r} has no dead-letter exchange, so RabbitMQ discards a message after {deliveries} (delivery "
-        f"limit {limit}). A crash or a lost connection counts as a failed delivery of every message in flight, "
-        f"regardless of max_attempts.{retries} Declare the queue with x-dead-letter-exchange, or with x-delivery-limit "
-        "-1 (unlimited). If a RabbitMQ policy already sets either one, ignore this warning: clients cannot read "
-        "policies"
-    )
