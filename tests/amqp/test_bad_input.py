@@ -215,7 +215,7 @@ async def test_native_delays_are_refused_on_an_unsupported_broker(autojump_clock
         text = await refusal_text(embedded_client(embedded).queue("orders", delays=Native()))
     assert "requires a quorum queue on RabbitMQ 4.3" in text
     assert "not Artemis 2.40" in text
-    assert "Hold(" in text
+    assert "leave delays at its default" in text
 
 
 @pytest.mark.servers

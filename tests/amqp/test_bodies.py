@@ -115,20 +115,18 @@ async def test_rabbitmq_refuses_a_message_without_a_body(backend: Backend, clock
 # --- undecodable messages
 
 
-async def test_undecodable_message_is_dropped(
-    backend: Backend, clock: Clock | None, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_undecodable_message_is_dropped(backend: Backend, clock: Clock | None) -> None:
     """The handler is skipped, the link stays attached, and the broker dead-letters the message unchanged."""
     dead = await backend.queue()
     name, broker, handler = await backend.queue(dead), backend.broker(), Handler()
     cases, recorder = unreadable(backend), OutcomeRecorder()
-    async with open_runtime(Subscription(broker.queue(name), handler), observers=[recorder]) as runtime:
+    policy = Policy(on_undecodable=Drop())
+    async with open_runtime(Subscription(broker.queue(name), handler, policy=policy), observers=[recorder]) as runtime:
         assert await put(broker, name, *cases.values()) == [State.ACCEPTED] * len(cases)
         await broker.publisher(name).publish(b"behind")
         await handler.has(b"behind")
     assert handler.bodies == [b"behind"]
     assert recorder.outcomes == [Drop()] * len(cases)
-    assert caplog.text.count("messages that cannot be decoded will be dropped") == 1
     assert (runtime.ledger(name).dropped, runtime.ledger(name).acked) == (len(cases), 1)
     async with broker.connect():
         found = await take(broker, dead, len(cases))
@@ -142,7 +140,7 @@ async def test_undecodable_message_is_dead_lettered_byte_for_byte(backend: Backe
     """`DeadLetter()` publishes the raw message, to which RabbitMQ prepends its annotations."""
     dead = await backend.queue()
     name, broker, handler, cases = await backend.queue(), backend.broker(), Handler(), unreadable(backend)
-    policy = Policy(dead_letter=dead, on_undecodable=DeadLetter())
+    policy = Policy(dead_letter=dead, on_undecodable=DeadLetter(), record_failure=False)
     async with open_runtime(Subscription(broker.queue(name), handler, policy=policy)) as runtime:
         await put(broker, name, *cases.values())
         await backend.until_ready(dead, len(cases))

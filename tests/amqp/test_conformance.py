@@ -40,7 +40,7 @@ class EmbeddedHarness(Harness):
 
     embedded: EmbeddedBroker
     capabilities: Capabilities
-    delays: Delays = Copies()
+    delays: Delays | None = Copies()
     durable: bool = True
     """Durable messages have a header section, so even the first delivery has a delivery count."""
     topic: bool = False
@@ -89,6 +89,8 @@ class EmbeddedHarness(Harness):
 
 
 SHAPES: Mapping[str, tuple[Capabilities, dict[str, Any]]] = {
+    "default": (DELAYED, {"delays": None}),
+    "default on a topic": (attrs.evolve(DELAYED, routing=Routing.BOTH, backlog=False), {"delays": None, "topic": True}),
     "copies": (COPIES, {}),
     "no header": (attrs.evolve(COPIES, counts_at_first=False), {"durable": False}),
     "hold": (DELAYED, {"delays": Hold(10)}),
@@ -120,7 +122,7 @@ class RabbitHarness(ProxiedHarness):
 
     rabbit: Rabbit
     capabilities: Capabilities
-    delays: Delays = Copies()
+    delays: Delays | None = Copies()
     publishers: list[AmqpPublisher] = attrs.field(factory=list)
 
     def broker(self) -> AmqpBroker:
@@ -156,6 +158,9 @@ class RabbitHarness(ProxiedHarness):
 REAL = attrs.evolve(COPIES, virtual_time=False)
 REAL_DELAYED = attrs.evolve(REAL, native_delay=True)
 RABBITS = {
+    "4.3-quorum-default": (("4.3", "quorum"), REAL_DELAYED, None),
+    "4.3-classic-default": (("4.3", "classic"), attrs.evolve(REAL_DELAYED, counts_detach=True), None),
+    "4.0-quorum-default": (("4.0", "quorum"), REAL_DELAYED, None),
     "4.3-quorum-copies": (("4.3", "quorum"), REAL, Copies()),
     "4.3-quorum-hold": (("4.3", "quorum"), REAL_DELAYED, Hold(10)),
     "4.3-quorum-native": (("4.3", "quorum"), REAL_DELAYED, Native()),
@@ -166,7 +171,7 @@ RABBITS = {
     "4.0-classic": (("4.0", "classic"), attrs.evolve(REAL, counts_redeliveries=False), Copies()),
 }
 DELAY_CHECKS = ("K-9-", "K-14-", "K-16-", "K-30-", "K-31-", "K-32-", "K-33-", "K-34-", "K-35-", "K-36-", "L-7-")
-"""The checks that `delays` can affect. The others run on every queue type, but with every `delays` only in --long."""
+"""The checks that `delays` can affect. The others run on every queue type, by default and with `Copies`."""
 CASES = [
     pytest.param(
         shape,
@@ -177,7 +182,7 @@ CASES = [
         marks=[]
         if shape[0] == DEFAULT_VERSION
         and check is not SILENCE_CHECK
-        and (isinstance(delays, Copies) or str(check).startswith(DELAY_CHECKS))
+        and (isinstance(delays, Copies | None) or str(check).startswith(DELAY_CHECKS))
         else [pytest.mark.long],
     )
     for name, (shape, capabilities, delays) in RABBITS.items()

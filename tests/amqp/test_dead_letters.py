@@ -49,7 +49,7 @@ async def test_a_dead_letter_outlives_the_ttl_of_its_original(backend: Backend, 
 @on_brokers("embedded")
 async def test_dead_letter_differs_from_the_original_only_in_its_ttl(backend: Backend, clock: Clock | None) -> None:
     name, dead, broker = await backend.queue(), await backend.queue(), backend.broker()
-    policy = Policy(max_attempts=1, dead_letter=dead)
+    policy = Policy(max_attempts=1, dead_letter=dead, record_failure=False)
     async with open_runtime(Subscription(broker.queue(name), Handler({b"x": [Retry()]}), policy=policy)):
         await put(broker, name, expiring(1000))
         await backend.until_ready(dead, 1)

@@ -365,7 +365,7 @@ async def test_the_consumer_timeout_covers_within(site, caplog):
     unlimited = Job("unlimited", int, source=app.broker.queue(f"{site.name}.dead"))
     await declare(app.broker, f"{site.name}.dead", {"x-consumer-timeout": 1, "x-delivery-limit": -1})
 
-    @app.handle(unlimited, dead_letter=None, record_failure=False)
+    @app.handle(unlimited, max_attempts=None, dead_letter=None)
     async def wait_too(_delivery):
         await finish.wait()
 

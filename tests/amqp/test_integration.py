@@ -49,7 +49,7 @@ async def test_message_arrives_as_published(backend: Backend, clock: Clock | Non
     (delivery,) = handler.deliveries
     assert dict(publishable(delivery.headers)) == headers
     assert (delivery.id, delivery.key, delivery.attempt, delivery.source) == ("id-1", "lane 7", 1, name)
-    assert delivery.redelivery_count == (0 if backend.can.header_at_first and backend.can.counts else None)
+    assert delivery.redelivery_count == (0 if backend.can.counts else None)
     assert (runtime.ledger(name).acked, runtime.ledger(name).balanced) == (1, True)
     await backend.until_ready(name, 0)
 

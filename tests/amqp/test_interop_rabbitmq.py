@@ -63,7 +63,7 @@ async def test_rhea_receives_our_dead_letters_intact(rhea: Rhea, rabbit: Rabbit)
     name, dead = await rabbit.queue(), await rabbit.queue()
     await rhea.run("produce.js", rabbit.url, address(name), "--count", "3")
     broker = AmqpBroker(rabbit.url)
-    policy = Policy(max_attempts=2, dead_letter=dead)
+    policy = Policy(max_attempts=2, dead_letter=dead, record_failure=False)
 
     async def handler(_delivery: Delivery[bytes]) -> Outcome:
         await trio.lowlevel.checkpoint()

@@ -111,7 +111,7 @@ async def test_a_worker_that_holds_no_delays_leaves_the_backlog_to_others(broker
 
 
 @on("artemis")
-@pytest.mark.parametrize("durable", [None, False])
+@pytest.mark.parametrize("durable", [True, False])
 async def test_messages_and_retry_copies_are_durable_unless_that_is_declined(url, name, durable):
     broker, handler = AmqpBroker(url, durable=durable), Handler({b"foreign": [RetryAfter(0.01)]})
     subscription, publisher = job(broker, name, handler)
@@ -122,7 +122,7 @@ async def test_messages_and_retry_copies_are_durable_unless_that_is_declined(url
     for delivery in (*handler.of(b"ours"), handler.of(b"foreign")[1]):
         message = proton.Message()
         message.decode(raw_of(delivery))
-        assert message.durable is (durable is None)
+        assert message.durable is durable
 
 
 @on("4.3")

@@ -111,7 +111,7 @@ class Client:
 
 @asynccontextmanager
 async def open_client(backend: Backend) -> AsyncGenerator[Client, None]:
-    broker = backend.broker()
+    broker = backend.broker(durable=False)  # so that any header section is the broker's
     with trio.fail_after(PATIENCE):
         async with broker.connect():
             yield Client(broker, await broker.connection.client.begin())

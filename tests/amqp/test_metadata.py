@@ -66,7 +66,7 @@ async def test_annotations_of_another_client_are_read_and_copied(backend: Backen
         "x-opt-delivery-delay": 60_000,
     }
     message = proton.Message(b"m", annotations=annotations, subject="field", properties={"subject": "property"})
-    async with open_runtime(Subscription(broker.queue(name), handler)):
+    async with open_runtime(Subscription(broker.queue(name, delays=Copies()), handler)):
         await put(broker, name, bytes(message.encode()))
         await handler.has(b"m", b"m")
     assert handler.deliveries[1].headers["subject"] == b"property"
@@ -177,7 +177,8 @@ async def test_a_binary_annotation_is_readable_but_not_listed(backend: Backend, 
 async def test_copies_keep_priority_and_route_but_are_not_routed_again(backend: Backend) -> None:
     name, other, dead = await backend.queue(), await backend.queue(), await backend.queue()
     broker, handler = backend.broker(), Handler({b"m": [RetryAfter(0.01), RetryAfter(0.01), Retry()]})
-    async with open_runtime(Subscription(broker.queue(name), handler, policy=Policy(max_attempts=3, dead_letter=dead))):
+    policy = Policy(max_attempts=3, dead_letter=dead, record_failure=False)
+    async with open_runtime(Subscription(broker.queue(name, delays=Copies()), handler, policy=policy)):
         await bind(broker, name, f"{name}.paid")
         sent = Metadata(priority=7, annotations={"x-cc": [other]})
         await broker.publisher(Topic("amq.topic")).publish(b"m", routing_key=f"{name}.paid", metadata=sent)
@@ -191,15 +192,14 @@ async def test_copies_keep_priority_and_route_but_are_not_routed_again(backend: 
 @on_brokers("4.3-classic")
 @pytest.mark.parametrize(
     ("options", "expected"),
-    [({}, [1, 1, 1]), ({"delays": Copies()}, [0, 0, 1]), ({"delays": Hold(1)}, [0, 0, 0])],
+    [({}, 0), ({"delays": Copies()}, 1), ({"delays": Hold(1)}, 0)],
 )
 async def test_risky_delays_are_warned_about_once(
-    backend: OnRabbitMQ, caplog: pytest.LogCaptureFixture, options: dict[str, Any], expected: list[int]
+    backend: OnRabbitMQ, caplog: pytest.LogCaptureFixture, options: dict[str, Any], expected: int
 ) -> None:
     name = await backend.rabbit.queue({"x-dead-letter-exchange": "amq.direct"})
     broker, handler = backend.broker(), Handler({b"m": [RetryAfter(0.01)] * 2})
     async with open_runtime(Subscription(broker.queue(name, **options), handler)):
-        assert "a crash loses" not in caplog.text
         await broker.publisher(name).publish(b"m")
         await handler.has(b"m", b"m", b"m")
-    assert [caplog.text.count(text) for text in ("a crash loses", "multiplies", "routing key")] == expected
+    assert caplog.text.count("routing key") == expected

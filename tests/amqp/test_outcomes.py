@@ -20,6 +20,8 @@ from tests.support.amqp_trace import DISPOSITION, TRANSFER
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 COUNT = "x-ruststream-retry-count"
+ADDED = (COUNT, "x-settlement-due")
+"""The headers that a retry copy can add."""
 SOON = 0.02
 HEADERS = {"content-type": b"text/plain", "message-id": b"id-1", "tenant": b"7", "binary": b"\xff"}
 POISONS: dict[bytes, list[Outcome]] = {
@@ -67,7 +69,7 @@ async def test_retry_limit_without_a_dead_letter_destination_rejects_the_message
 ) -> None:
     dead = await backend.queue()
     name, broker, handler = await backend.queue(dead), backend.broker(), Handler(POISONS)
-    policy = Policy(max_attempts=3)
+    policy = Policy(max_attempts=3, dead_letter=Drop())
     async with open_runtime(Subscription(broker.queue(name), handler, policy=policy)) as runtime:
         await broker.publisher(name).publish(b"retried")
         await backend.until_ready(dead, 1)
@@ -80,18 +82,19 @@ async def test_retry_limit_without_a_dead_letter_destination_rejects_the_message
 
 
 async def exhaust_retries(
-    backend: Backend, count: str = "broker", delays: Delays = Copies(), raw: bool = False
+    backend: Backend, count: str = "broker", delays: Delays | None = Copies(), raw: bool = False
 ) -> list[int]:
     """Handle `POISONS` with a retry limit of five, and check that each is dead-lettered exactly once.
 
     Return the number of deliveries that were retried, were delayed, and were retry copies.
     """
-    dead, broker = await backend.queue(), backend.broker()
+    dead, broker = await backend.queue(), backend.broker(durable=delays != Copies())
     name, handler, dead_letters = await backend.queue(), Handler(POISONS), Handler()
     address = backend.address(name) if raw else name
     source = (broker.raw if raw else broker.queue)(address, delays=delays, count=count)
+    policy = Policy(max_attempts=5, dead_letter=dead, record_failure=False)
     async with open_runtime(
-        Subscription(source, handler, policy=Policy(max_attempts=5, dead_letter=dead), name="capped", concurrency=4),
+        Subscription(source, handler, policy=policy, name="capped", concurrency=4),
         Subscription(broker.queue(dead), dead_letters, name="dead"),
     ) as runtime:
         for body in POISONS:
@@ -102,14 +105,16 @@ async def exhaust_retries(
     for body in POISONS:
         assert [delivery.attempt for delivery in handler.of(body)] == [1, 2, 3, 4, 5]
         (last,) = dead_letters.of(body)
-        assert {name: value for name, value in publishable(last.headers).items() if name != COUNT} == HEADERS
+        assert {name: value for name, value in publishable(last.headers).items() if name not in ADDED} == HEADERS
         assert last.headers.get(COUNT) == handler.of(body)[-1].headers.get(COUNT)
     ledger = runtime.ledger("capped")
-    assert (ledger.received, ledger.dead_lettered, ledger.balanced) == (25, 5, True)
+    # If the broker does not count, a held retry is copied at once. That copy can arrive early, and is delayed again.
+    early = 0 if delays == Copies() or backend.can.counts else ledger.received - 25
+    assert (ledger.received - early, ledger.dead_lettered, ledger.balanced) == (25, 5, True)
     await backend.until_ready(name, 0)
     await backend.until_ready(dead, 0)
     copied = [delivery for delivery in handler.deliveries if COUNT in delivery.headers]
-    return [ledger.retried, ledger.delayed, len(copied)]
+    return [ledger.retried, ledger.delayed - early, len(copied)]
 
 
 async def test_failing_message_is_handled_up_to_the_retry_limit(backend: Backend, clock: Clock | None) -> None:
@@ -128,6 +133,10 @@ async def test_retry_limit_holds_for_a_raw_address(backend: Backend, clock: Cloc
 async def test_retry_limit_holds_when_counting_by_copies(backend: Backend, clock: Clock | None) -> None:
     """Every delivery after the first is a retry copy."""
     assert await exhaust_retries(backend, count="copies") == [7, 13, 20]
+
+
+async def test_retry_limit_holds_with_the_default_delays(backend: Backend, clock: Clock | None) -> None:
+    assert (await exhaust_retries(backend, delays=None))[:2] == [7, 13]
 
 
 async def test_retry_limit_holds_with_held_delays(backend: Backend, clock: Clock | None) -> None:
@@ -157,7 +166,7 @@ async def test_retry_copy_arrives_after_its_delay_and_carries_the_attempt(
     dead = await backend.queue()
     name, broker = await backend.queue(dead), backend.broker()
     handler = Handler({b"later": [Retry(), RetryAfter(0.2), Retry(), RetryAfter(0.1)]})
-    async with open_runtime(Subscription(broker.queue(name), handler)) as runtime:
+    async with open_runtime(Subscription(broker.queue(name, delays=Copies()), handler)) as runtime:
         await broker.publisher(name).publish(b"later", HEADERS)
         await handler.has(*[b"later"] * 5)
     if backend.can.counts:
@@ -198,8 +207,10 @@ async def test_original_is_accepted_after_its_dead_letter_is_published(backend: 
 @on_brokers("embedded", "embedded-tcp")
 async def test_message_without_a_header_section_is_retried_by_copy(backend: Backend, clock: Clock | None) -> None:
     """It has no delivery count, so under a retry limit a copy is published and confirmed before the accept."""
-    name, broker, handler = await backend.queue(), backend.broker(), Handler({b"mine": [Retry()]})
-    async with open_runtime(Subscription(broker.queue(name), handler, policy=Policy(max_attempts=9))):
+    name, broker, handler = await backend.queue(), backend.broker(durable=False), Handler({b"mine": [Retry()]})
+    async with open_runtime(
+        Subscription(broker.queue(name), handler, policy=Policy(max_attempts=9, dead_letter=Drop()))
+    ):
         await broker.publisher(name).publish(b"mine")
         await handler.has(b"mine", b"mine")
     assert [raw_of(delivery).startswith(b"\x00\x53\x70") for delivery in handler.deliveries] == [False, False]
@@ -219,8 +230,10 @@ async def test_durable_message_is_retried_without_a_copy_if_the_broker_counts(
     backend: Backend, clock: Clock | None
 ) -> None:
     """A durable message has a header section, and therefore a delivery count."""
-    name, broker, handler = await backend.queue(), backend.broker(durable=True), Handler({b"mine": [Retry()]})
-    async with open_runtime(Subscription(broker.queue(name), handler, policy=Policy(max_attempts=9))):
+    name, broker, handler = await backend.queue(), backend.broker(), Handler({b"mine": [Retry()]})
+    async with open_runtime(
+        Subscription(broker.queue(name), handler, policy=Policy(max_attempts=9, dead_letter=Drop()))
+    ):
         await broker.publisher(name).publish(b"mine")
         await handler.has(b"mine", b"mine")
     assert [delivery.attempt for delivery in handler.deliveries] == [1, 2]

@@ -74,7 +74,7 @@ async def test_concurrent_publishes_are_pipelined_in_call_order(backend: Backend
 async def test_our_messages_carry_no_header_section_unless_they_are_durable(
     backend: Backend, clock: Clock | None
 ) -> None:
-    name, plain, durable = await backend.queue(), backend.broker(), backend.broker(durable=True)
+    name, plain, durable = await backend.queue(), backend.broker(durable=False), backend.broker()
     async with plain.connect(), durable.connect():
         await plain.publisher(name).publish(b"x")
         await durable.publisher(name).publish(b"x")

@@ -10,7 +10,7 @@ from actors import Subscription, open_runtime
 from actors.admin import DeadLetters, check, depth
 from links.amqp import AT_MOST_ONCE, AmqpBroker, Raw, Topic
 from links.errors import ConnectionBroken, LinkRefused
-from settlement import Backoff, Breaker, Copies, DeadLetter, Hold, Policy, Retry, RetryAfter, Scheduled, Stored
+from settlement import Backoff, Breaker, Copies, DeadLetter, Drop, Hold, Policy, Retry, RetryAfter, Scheduled, Stored
 from tests.servers import activemq, shared
 from tests.support.amqp_fixtures import Handler
 from tests.support.availability import skip_if_unavailable
@@ -33,7 +33,10 @@ def down():
 
 
 def subscribe(source, dead_letter=None, breaker_on=None, **options):
-    policy = Policy(**{"max_attempts": 3, **options}, dead_letter=dead_letter)
+    options = {"max_attempts": 3, **options}
+    if dead_letter is None and options["max_attempts"] is not None:
+        dead_letter = Drop()
+    policy = Policy(**options, dead_letter=dead_letter)
     return Subscription(source, Handler(), policy=policy, breaker=breaker_on and Breaker(on=breaker_on))
 
 
@@ -143,8 +146,8 @@ async def test_check_tests_the_dead_letters_of_an_auto_delete_queue_without_dele
         ({"delays": Copies()}, {"max_attempts": 1}, []),
         ({"delays": Scheduled("x-opt-delivery-time")}, {}, ["error"]),
         ({"delays": Stored}, {}, ["error"]),
-        ({}, {"on_error": Backoff()}, ["error"]),
-        ({}, {}, ["warning"]),
+        ({}, {"on_error": Backoff()}, []),
+        ({}, {}, []),
     ],
     ids=str,
 )

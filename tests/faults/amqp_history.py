@@ -25,8 +25,10 @@ import links.amqp.consuming.link
 import links.amqp.embedded.broker
 import links.amqp.embedded.exchange
 import links.amqp.embedded.store
+import links.amqp.source
 import links.due_times
 from links.amqp import EmbeddedBroker, QueuePolicy
+from links.amqp.consuming.waiting import DelayChoice
 from links.amqp.embedded.exchange import Consumer as BrokerLink
 from links.amqp.embedded.server_connection import ServerConnection
 from links.amqp.embedded.store import Message, Store, StoredQueue
@@ -270,7 +272,11 @@ def virtual_wall() -> Generator[None]:
 
 @contextmanager
 def watched_broker() -> Generator[None]:
-    """Install the patches that a single `WatchedBroker` needs: numbered deliveries and a virtual wall clock."""
+    """Install the patches that a single `WatchedBroker` needs: numbered deliveries and a virtual wall clock.
+
+    The oracle knows the plans of `settlement.amqp`, so the link does not take over held retries, as on an untested
+    broker. tests/amqp/test_defaults.py has the faults of a link that does.
+    """
     send = AmqpPublisher.send
 
     async def patched_send(publisher: AmqpPublisher, message: OutgoingMessage) -> None:
@@ -286,4 +292,5 @@ def watched_broker() -> Generator[None]:
         patch.setattr(links.amqp.embedded.store, "Message", _Stamped)
         patch.setattr(links.amqp.embedded.broker, "ServerConnection", _WatchedPeer)
         patch.setattr(AmqpPublisher, "send", patched_send)
+        patch.setattr(links.amqp.source, "choose_delays", lambda given, *_: DelayChoice(given))
         yield

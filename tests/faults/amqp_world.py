@@ -120,7 +120,9 @@ class AmqpWorld(World):
     def source(self, client: AmqpBroker) -> AmqpSource:
         options = self.options
         settle = AT_MOST_ONCE if options.at_most_once else AT_LEAST_ONCE
-        return client.queue(QUEUE, delays=options.delays, settle=settle, credit=options.credit, count=options.count)
+        source = client.queue(QUEUE, delays=options.delays, settle=settle, credit=options.credit, count=options.count)
+        source.has_due_times = False  # This broker ignores `Scheduled`, and the oracle has no early arrivals.
+        return source
 
     def rules(self, **rules: Any) -> AmqpRules:
         options = self.options

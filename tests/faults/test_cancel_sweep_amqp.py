@@ -13,11 +13,13 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from settlement import Ack, Copies, Drop, Hold, Native, Policy, Retry, RetryAfter, Scheduled
 from tests.faults.amqp_world import AmqpOptions, AmqpWorld
 from tests.faults.schedule import sized
-from tests.faults.sweep import ACTION, TWO_ATTEMPTS, Case, Handler, Sweep, failing, stubborn
+from tests.faults.sweep import ACTION, Case, Handler, Sweep, failing, stubborn
 from tests.faults.sweep import returning as returning_after
+from tests.faults.world import DEAD
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
+TWO_ATTEMPTS = Policy(max_attempts=2, dead_letter=DEAD, on_error=Retry())
 returning = partial(returning_after, pause=0.05)
 
 
@@ -32,7 +34,7 @@ CASES = {
     "ack": case(returning(Ack())),
     "ack_one_by_one": case(returning(None), concurrency=1),
     "retry": case(returning(Retry())),
-    "retry_as_a_copy": case(returning(Retry()), policy=Policy(max_attempts=3), durable=False),
+    "retry_as_a_copy": case(returning(Retry()), policy=Policy(max_attempts=3, dead_letter=Drop()), durable=False),
     "copies": case(returning(RetryAfter(2.0))),
     "scarce_copies": case(returning(RetryAfter(2.0)), delays=Copies(1)),
     "hold": case(returning(RetryAfter(2.0)), delays=Hold(2)),

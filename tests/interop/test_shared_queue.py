@@ -53,13 +53,13 @@ class SharedQueue:
             for n in range(COUNT):
                 await broker.publisher(self.name).publish(b"%d" % n, headers or {})
 
-    def our_consumer(self, outcome, **options):
+    def our_consumer(self, outcome, *, durable=True, **options):
         async def fail(delivery):
             self.ours.append({"n": int(delivery.body), "attempt": delivery.attempt})
             return OUTCOMES[outcome]
 
         policy = Policy(max_attempts=MAX_ATTEMPTS, dead_letter=f"{self.name}.dead")
-        source = AmqpBroker(self.url).queue(self.name, **options)
+        source = AmqpBroker(self.url, durable=durable).queue(self.name, **options)
         return open_runtime(Subscription(source, fail, policy=policy, concurrency=8))
 
     @asynccontextmanager
@@ -141,7 +141,7 @@ async def test_attempts_are_consecutive_with_a_java_client(queue, protonj2, prod
 async def test_the_retry_limit_is_shared_with_ruststream(queue, ruststream, durable, ours, theirs):
     async with (
         queue.their_consumer(ruststream, theirs),
-        queue.our_consumer(ours),
+        queue.our_consumer(ours, durable=durable),
         queue.dead_lettering_all(consumers=2),
     ):
         await queue.publish(durable=durable)

@@ -6,7 +6,7 @@ from actors import Subscription, open_runtime
 from links.amqp import AmqpBroker
 from links.amqp.consuming.advice import broker_j_warnings
 from links.amqp.embedded.broker import EmbeddedBroker
-from settlement import Copies, Drop, FailFast, Hold, Policy, Scheduled
+from settlement import Copies, Drop, Hold, Policy
 
 pytestmark = pytest.mark.amqp
 
@@ -18,10 +18,8 @@ async def accept(_):
 @pytest.mark.parametrize(
     ("policy", "delays", "warning"),
     [
-        (Policy(dead_letter="dead"), Scheduled("x-opt-delivery-delay"), "retries do not wait"),
         (Policy(dead_letter="dead"), Copies(), "multiplies the message"),
-        (Policy(max_attempts=3), Hold(5), "reaches max_attempts=3"),
-        (Policy(), Hold(5), "an undecodable message"),
+        (Policy(max_attempts=3, dead_letter=Drop()), Hold(5), "reaches max_attempts=3"),
         (Policy(dead_letter="dead", on_error=Drop()), None, "counted as dropped"),
     ],
 )
@@ -30,15 +28,16 @@ def test_each_setting_that_fails_on_broker_j_has_one_warning(policy, delays, war
     assert warning in found
 
 
-@pytest.mark.parametrize("policy", [Policy(dead_letter="dead", max_attempts=3), Policy(on_undecodable=FailFast())])
+@pytest.mark.parametrize("policy", [Policy(dead_letter="dead", max_attempts=3), Policy()])
 def test_the_advice_for_broker_j_ends_its_warnings(policy):
     assert [*broker_j_warnings(policy, Hold(5))] == []
 
 
 @pytest.mark.parametrize("kind", ["topic", "queue"])
-async def test_a_retry_limit_is_warned_of_only_on_a_topic(kind, caplog):
+@pytest.mark.parametrize("delays", [None, Copies()], ids=str)
+async def test_a_retry_limit_is_warned_of_only_on_a_topic_with_explicit_delays(kind, delays, caplog):
     async with EmbeddedBroker().serve() as url:
-        source = getattr(AmqpBroker(url), kind)("news")
-        async with open_runtime(Subscription(source, accept, policy=Policy(max_attempts=3))):
+        source = getattr(AmqpBroker(url), kind)("news", delays=delays)
+        async with open_runtime(Subscription(source, accept, policy=Policy(max_attempts=3, dead_letter=Drop()))):
             pass
-    assert ("every subscriber receives them" in caplog.text) == (kind == "topic")
+    assert ("every subscriber receives them" in caplog.text) == (kind == "topic" and delays is not None)

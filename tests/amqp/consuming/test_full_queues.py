@@ -55,7 +55,7 @@ async def full_queue(rabbit, broker, bodies):
 
 
 @shapes(kind="classic")
-@pytest.mark.parametrize("delays", [Hold(1), Copies(), SCHEDULED], ids=lambda each: type(each).__name__)
+@pytest.mark.parametrize("delays", [Hold(5), Copies(), SCHEDULED], ids=lambda each: type(each).__name__)
 @pytest.mark.every_case
 async def test_retries_need_no_room_in_the_queue(rabbit, delays, caplog):
     broker, (handler, expected) = AmqpBroker(rabbit.url, durable=True), failing()

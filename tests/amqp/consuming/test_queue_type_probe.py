@@ -17,7 +17,7 @@ from links.amqp import AmqpBroker, EmbeddedBroker
 from links.amqp.connections.connection import AmqpConnection
 from links.amqp.vendors.rabbitmq import QueueInfo
 from links.errors import LinkBroken, LinkRefused
-from settlement import Copies, Delivery, FailFast, Native, Policy, Retry, RetryAfter
+from settlement import Copies, Delivery, Drop, FailFast, Native, Policy, Retry, RetryAfter
 from settlement.delays import Hold
 from tests.support.amqp_fixtures import Handler
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
@@ -115,7 +115,9 @@ async def test_link_switches_to_the_broker_count_once_the_type_is_known(
     recorder = Handler({b"a": [Retry()], b"b": [Retry()]})
     async with (
         embedded.running(),
-        open_runtime(Subscription(broker.queue("orders"), recorder, policy=Policy(max_attempts=3))) as runtime,
+        open_runtime(
+            Subscription(broker.queue("orders"), recorder, policy=Policy(max_attempts=3, dead_letter=Drop()))
+        ) as runtime,
     ):
         embedded.publish("/queues/orders", copied)
         await recorder.has(b"a", b"a")

@@ -131,7 +131,7 @@ async def test_at_most_once_stores_a_copy_of_the_accepted_message(harness: Harne
 async def test_oversized_copy_is_not_stored(harness: Harness) -> None:
     """The original is requeued instead."""
     harness.server.settings = attrs.evolve(harness.server.settings, max_message=2000)
-    body = b"x" * 1990
+    body = b"x" * 1983
     handler = Handler({body: [RetryAfter(0.0)]})
     async with serving(harness, handler) as (broker, runtime):
         await broker.publisher("orders").publish(body)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import attrs
 import pytest
 import trio
 import trio.testing
@@ -11,6 +12,7 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import BatchSubscription, Subscription, open_runtime
 from links.amqp import AmqpBroker, EmbeddedBroker
 from settlement import Copies, Delivery, Hold, Policy, RetryAfter
+from settlement.due_times import DUE_HEADER
 from tests.support.amqp_fixtures import Handler
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
 from tests.support.waiting import PATIENCE, until
@@ -31,6 +33,27 @@ async def handler(_: Delivery[bytes]) -> None:
 # --- held deliveries
 
 
+def untested_broker() -> EmbeddedBroker:
+    """Return a broker whose held retries wait in the delay timer, because a copy might not be safe there."""
+    embedded = EmbeddedBroker()
+    embedded.settings = attrs.evolve(embedded.settings, properties={"product": "Another broker"})
+    return embedded
+
+
+async def test_held_retries_stay_within_the_limit_and_outlast_a_shutdown(autojump_clock) -> None:
+    embedded = EmbeddedBroker()
+    broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
+    recorder = Handler({b"%02d" % number: [RetryAfter(500.0)] for number in range(12)})
+    async with embedded.running():
+        async with open_runtime(Subscription(broker.queue("orders", delays=Hold(3), credit=2), recorder)):
+            for number in range(12):
+                embedded.publish("orders", message(number))
+            await trio.sleep(1.0)
+            assert embedded.unsettled("orders") == len(recorder.bodies) == 3 + 2
+        waiting = embedded.ready("orders")
+    assert (len(waiting), sum(DUE_HEADER in each.headers for each in waiting)) == (12, 5)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("max_held", [1, 3])
 @pytest.mark.parametrize("concurrency", [1, 4])
@@ -38,7 +61,7 @@ async def test_no_more_are_held_than_max_held(
     autojump_clock: trio.testing.MockClock, max_held: int, concurrency: int
 ) -> None:
     """A further `RetryAfter` waits for a slot, and its 10 s delay starts when it gets one."""
-    embedded = EmbeddedBroker()
+    embedded = untested_broker()
     broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
     recorder = Handler({b"%02d" % number: [RetryAfter(10.0)] for number in range(12)})
     start = 0.0
@@ -57,7 +80,7 @@ async def test_no_more_are_held_than_max_held(
 
 
 async def test_drain_requeues_held_and_waiting_deliveries_at_once(autojump_clock: trio.testing.MockClock) -> None:
-    embedded = EmbeddedBroker()
+    embedded = untested_broker()
     broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
     recorder = Handler({b"%02d" % number: [RetryAfter(500.0)] * 2 for number in range(6)})
     source = broker.queue("orders", delays=Hold(2), credit=10)
@@ -75,7 +98,7 @@ async def test_drain_requeues_held_and_waiting_deliveries_at_once(autojump_clock
 
 async def test_cancelled_runtime_leaves_held_deliveries_unsettled(autojump_clock: trio.testing.MockClock) -> None:
     """This includes the deliveries of a batch that are waiting for a slot."""
-    embedded = EmbeddedBroker()
+    embedded = untested_broker()
     broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
 
     async def delay(deliveries: list[Delivery[bytes]]) -> RetryAfter:

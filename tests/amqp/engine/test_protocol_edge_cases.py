@@ -29,7 +29,7 @@ from links.amqp.vendors.rabbitmq import Peer
 from links.amqp.wire.frames import ATTACH, BEGIN, FLOW, TRANSFER, flow_frame, packed, uint
 from links.amqp.wire.values import LIST, MAP, compound, string, symbol, variable
 from links.errors import ConnectionBroken
-from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
+from settlement import Ack, Copies, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.amqp import AT_MOST_ONCE, Modified
 from settlement.delays import Native, Scheduled
 
@@ -329,8 +329,9 @@ async def test_delay_beyond_64_bits_is_clamped(autojump_clock: Clock) -> None:
     server, ledger = await run_with_outcome(RetryAfter(1e17), delays=Native())
     assert (ledger.delayed, server.delayed("orders")) == (1, 1)
     for annotation in ("x-opt-delivery-time", "x-opt-delivery-delay"):
-        _, ledger = await run_with_outcome(RetryAfter(1e17), delays=Scheduled(annotation))  # this broker ignores both
-        assert (ledger.delayed, ledger.acked) == (1, 1)
+        _, ledger = await run_with_outcome(RetryAfter(1e17), delays=Scheduled(annotation))
+        # This broker ignores both, so the copy arrives early, and is delayed a second time.
+        assert (ledger.delayed, ledger.acked) == (2, 0)
 
 
 async def test_delayed_undecodable_message_is_held(autojump_clock: Clock) -> None:
@@ -347,9 +348,11 @@ async def test_delayed_undecodable_message_is_held(autojump_clock: Clock) -> Non
 
     async with server.running():
         client = AmqpBroker("amqp://localhost", connect=server.connect)
-        policy = Policy(max_attempts=9, on_undecodable=retry_later)
+        policy = Policy(max_attempts=9, dead_letter=Drop(), on_undecodable=retry_later)
         server.publish("orders", b"\x00\x53\x75")
-        async with open_runtime(Subscription(client.queue("orders"), handler, policy=policy)) as runtime:
+        async with open_runtime(
+            Subscription(client.queue("orders", delays=Copies()), handler, policy=policy)
+        ) as runtime:
             start = round(trio.current_time())
             await trio.sleep(60)
     assert calls == [(start, 1), (start + 10, 1), (start + 20, 1)]
@@ -409,7 +412,7 @@ async def test_very_long_heartbeat_does_not_overflow(autojump_clock: Clock) -> N
     """The wire format has 32 bits of milliseconds, which is about 49 days."""
     server = EmbeddedBroker()
     async with server.running():
-        client = AmqpBroker("amqp://localhost", connect=server.connect, heartbeat=1e7)
+        client = AmqpBroker("amqp://localhost", connect=server.connect, heartbeat=1e7, durable=False)
         async with client.connect():
             await client.publisher("orders").publish(b"x")
     assert [each.raw for each in server.store.queue("orders")] == [BODY]

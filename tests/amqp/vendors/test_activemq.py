@@ -121,7 +121,7 @@ async def test_at_most_once_removes_the_message(server: Server, name: str) -> No
 
 
 @pytest.mark.parametrize("durable", [True, False])
-@pytest.mark.parametrize("delays", [Copies(), Hold(5), *SCHEDULED], ids=repr)
+@pytest.mark.parametrize("delays", [None, Copies(), Hold(5), *SCHEDULED], ids=repr)
 async def test_retries_wait_and_are_not_deduplicated(server: Server, name: str, delays: Delays, durable: bool) -> None:
     broker = AmqpBroker(server.url, durable=durable)
     handler = Handler({b"m": [RetryAfter(0.3), RetryAfter(0.3), Retry(), Retry()]})
@@ -161,7 +161,7 @@ async def test_attempts_survive_a_restart_unless_classic_counts_them(server: Ser
             runtime.drain()
         return Retry()
 
-    broker, policy = server.broker(), Policy(max_attempts=9)
+    broker, policy = server.broker(), Policy(max_attempts=9, dead_letter=Drop())
     async with connected(broker):
         async with open_runtime(Subscription(broker.queue(name, count=count), retry, policy=policy)) as runtime:
             await broker.publisher(name).publish(b"m")
@@ -210,24 +210,15 @@ async def test_two_default_clients_each_get_every_message_of_a_topic(server: Ser
         await second.has(b"a", b"b")
 
 
-@pytest.mark.parametrize(
-    ("limit", "count", "warns"), [(10, "broker", False), (11, "broker", True), (12, "copies", False)]
-)
-async def test_the_retry_limit_is_reached_unless_there_is_a_warning(
-    server: Server, caplog: pytest.LogCaptureFixture, limit: int, count: str, warns: bool
-) -> None:
-    async def retry(_: Delivery[bytes]) -> Retry:
-        return Retry()
-
-    broker, name = server.broker(), uuid.uuid4().hex
-    warns &= server.kind == "artemis"
+@pytest.mark.parametrize(("limit", "count"), [(10, "broker"), (11, "broker"), (12, "copies")])
+async def test_the_retry_limit_is_reached_despite_the_brokers_own(server: Server, limit: int, count: str) -> None:
+    broker, name, handler = server.broker(), uuid.uuid4().hex, Handler({b"m": [Retry()] * limit})
     policy = Policy(max_attempts=limit, dead_letter=f"{name}.dead")
-    async with open_runtime(Subscription(broker.queue(name, count=count), retry, policy=policy)) as runtime:
+    async with open_runtime(Subscription(broker.queue(name, count=count), handler, policy=policy)) as runtime:
         await broker.publisher(name).publish(b"m")
-        await until(lambda: runtime.ledger(name).received >= (10 if warns else limit))
+        await runtime.wait_for(name, dead_lettered=1, within=PATIENCE)
         await server.until_empty(name)
-    assert ("max-delivery-attempts" in caplog.text) is warns
-    assert runtime.ledger(name).dead_lettered == (0 if warns else 1)
+    assert [each.attempt for each in handler.deliveries] == [*range(1, limit + 1)]
 
 
 async def test_rabbitmq_features_are_refused(server: Server, name: str) -> None:

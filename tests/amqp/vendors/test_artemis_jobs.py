@@ -200,15 +200,16 @@ async def test_deploys_use_none_of_the_brokers_deliveries(url, job):
     [
         ("guest", {}, {}, ()),
         ("guest", {}, {"max_attempts": 8}, ()),
-        ("guest", {}, {"max_attempts": 9}, ("'DLQ' after 10 deliveries", "at least 11")),
+        ("guest", {}, {"max_attempts": 9}, ()),
         ("guest", {}, {"max_attempts": 9, "isolate_crashes": False}, ()),
         ("guest", {"maxDeliveryAttempts": -1}, {"max_attempts": 50}, ()),
-        ("guest", {"maxDeliveryAttempts": 3, "deadLetterAddress": "failed"}, {}, ("'failed' after 3", "at least 7")),
-        ("guest", {"deadLetterAddress": ""}, {}, ("discards a message after 10",)),
+        ("guest", {"maxDeliveryAttempts": 3, "deadLetterAddress": "failed"}, {}, ()),
+        ("guest", {"deadLetterAddress": ""}, {}, ()),
+        ("guest", {"deadLetterAddress": ""}, {"isolate_crashes": False}, ("discards a message after 10",)),
         ("guest", {"redeliveryDelay": 60_000}, {}, ("'DLQ' after 10", "redelivery-delay")),
         ("guest", {"defaultLastValueKey": "item"}, {}, ("'DLQ' after 10", "last-value")),
         ("guest", {"defaultPurgeOnNoConsumers": True}, {}, ("'DLQ' after 10", "no consumer")),
-        ("unmanaged", {}, {"max_attempts": 9}, ("by default", "after 10 deliveries")),
+        ("unmanaged", {}, {"max_attempts": 9}, ()),
     ],
 )
 async def test_start_up_and_check_name_a_limit_that_crashes_can_reach(

@@ -12,7 +12,7 @@ from actors import Subscription, connected, open_runtime
 from actors.admin import DeadLetters
 from links.amqp import AmqpBroker, Metadata, Queue, Raw, Topic
 from links.amqp.publisher import Encoded
-from settlement import Copies, DeadLetter, Hold, Policy, RetryAfter, Scheduled, Stored
+from settlement import Copies, DeadLetter, Drop, Hold, Policy, RetryAfter, Scheduled, Stored
 from tests.servers import activemq, shared
 from tests.support.amqp_fixtures import Handler, take
 from tests.support.availability import skip_if_unavailable
@@ -75,7 +75,9 @@ async def test_retry_copies_return_to_their_queue(artemis, routing_type, delays,
     setting = settings.get(delays) or Stored(Database(tmp_path / "delays.db").create().queue())
     handler = Handler({b"m": [RetryAfter(0.01), RetryAfter(0.01)]})
     source = broker.queue(names[0], delays=setting)
-    async with open_runtime(Subscription(source, handler, policy=Policy(max_attempts=5))) as runtime:
+    async with open_runtime(
+        Subscription(source, handler, policy=Policy(max_attempts=5, dead_letter=Drop()))
+    ) as runtime:
         await broker.publisher(Raw(names[0])).publish(b"m")
         await runtime.wait_for(names[0], acked=1, within=PATIENCE)
     assert [each.attempt for each in handler.deliveries] == [1, 2, 3]
@@ -108,7 +110,9 @@ async def test_a_queue_that_a_publish_creates_can_be_consumed(artemis):
 async def test_copies_for_one_queue_of_a_topic_need_no_warning_about_other_subscribers(artemis, caplog):
     broker, names = artemis.broker, await artemis.queues("MULTICAST", "MULTICAST")
     handler, source = Handler({b"m": [RetryAfter(0.01)]}), broker.topic(names[0], delays=Hold(1))
-    async with open_runtime(Subscription(source, handler, policy=Policy(max_attempts=5))) as runtime:
+    async with open_runtime(
+        Subscription(source, handler, policy=Policy(max_attempts=5, dead_letter=Drop()))
+    ) as runtime:
         await broker.publisher(Topic(names[0].partition("::")[0])).publish(b"m")
         await runtime.wait_for(names[0], acked=1, within=PATIENCE)
     await artemis.holds(names, [0, 1])

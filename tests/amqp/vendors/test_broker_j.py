@@ -85,12 +85,11 @@ async def test_conformance(qpid, case):
 
 
 @pytest.mark.parametrize("durable", [True, False])
-@pytest.mark.parametrize("delays", ["hold", "stored"])
+@pytest.mark.parametrize("delays", ["default", "hold", "stored"])
 async def test_the_advised_settings_keep_the_limit_without_a_warning(qpid, delays, durable, tmp_path, caplog):
     broker, name, dead = qpid.broker(durable=durable), qpid.queue(), qpid.queue()
-    source = broker.queue(
-        name, delays=Hold(5) if delays == "hold" else Stored(Database(tmp_path / "db").create().queue())
-    )
+    stored = Stored(Database(tmp_path / "db").create().queue())
+    source = broker.queue(name, delays={"default": None, "hold": Hold(5), "stored": stored}[delays])
     script = {b"fails": [RetryAfter(0.01), Retry(), RetryAfter(0.01), Retry()], b"spam": [DeadLetter()]}
     handler = Handler(script)
     subscription = Subscription(source, handler, policy=Policy(max_attempts=4, dead_letter=dead))
@@ -110,28 +109,28 @@ async def test_the_advised_settings_keep_the_limit_without_a_warning(qpid, delay
 
 
 @pytest.mark.parametrize("annotation", ["x-opt-delivery-time", "x-opt-delivery-delay"])
-async def test_a_scheduled_copy_does_not_wait(qpid, annotation, caplog):
+async def test_a_scheduled_copy_waits_in_the_worker(qpid, annotation):
     broker, name = qpid.broker(), qpid.queue(holdOnPublishEnabled=True)
-    handler, source = Handler({b"m": [RetryAfter(3600)]}), broker.queue(name, delays=Scheduled(annotation))
+    handler, source = Handler({b"m": [RetryAfter(0.5)]}), broker.queue(name, delays=Scheduled(annotation))
     async with open_runtime(Subscription(source, handler)):
-        assert "ignores the annotation of Scheduled" in caplog.text
         await broker.publisher(name).publish(b"m")
         await handler.has(b"m", b"m")
+    assert handler.times[1] - handler.times[0] >= 0.45
 
 
 @pytest.mark.parametrize(
     ("options", "policy", "advice"),
     [
-        ({}, {"max_attempts": 4, "dead_letter": ...}, "pass delays=Hold"),
-        ({"delays": Copies()}, {"max_attempts": 4, "dead_letter": ...}, "pass delays=Hold"),
-        ({"delays": Hold(1)}, {"max_attempts": 4}, "max_attempts=4"),
-        ({"delays": Hold(1)}, {}, "undecodable"),
+        ({}, {"max_attempts": 4, "dead_letter": ...}, None),
+        ({"delays": Copies()}, {"max_attempts": 4, "dead_letter": ...}, "leave delays at its default"),
+        ({"delays": Hold(1)}, {"max_attempts": 4, "dead_letter": Drop()}, "max_attempts=4"),
+        ({"delays": Hold(1)}, {}, None),
         ({"delays": Hold(1)}, {"on_undecodable": Drop()}, "instead of Drop()"),
         ({"delays": Hold(1)}, {"dead_letter": ..., "on_error": Drop()}, "instead of Drop()"),
         ({"delays": Hold(1)}, {"dead_letter": ..., "failures": {KeyError: Drop()}}, "instead of Drop()"),
         ({"delays": Hold(1)}, {"on_undecodable": FailFast()}, None),
         ({}, {"dead_letter": ...}, None),
-        ({"settle": AT_MOST_ONCE}, {"max_attempts": 4}, None),
+        ({"settle": AT_MOST_ONCE}, {"max_attempts": 4, "dead_letter": Drop()}, None),
     ],
     ids=str,
 )

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from links.amqp.vendors.rabbitmq import Peer, QueueInfo, counts, delays_natively, delivery_limit_warning, queue_info
+from links.amqp.consuming.advice import delivery_limit_warning
+from links.amqp.vendors.rabbitmq import Peer, QueueInfo, counts, delays_natively, queue_info
 
 pytestmark = pytest.mark.amqp
 
@@ -169,69 +170,17 @@ def queue(limit: int | None, dead_letter: str | None = None) -> QueueInfo:
 
 
 @pytest.mark.parametrize(
-    ("limit", "max_attempts", "has_dead_letter", "warns"),
+    ("release", "info", "warns"),
     [
-        (20, 19, False, True),
-        (20, 20, False, True),
-        (20, 20, True, True),
-        (20, 21, False, True),
-        (20, 22, True, True),
-        (5, 4, True, True),
-        (5, 5, True, True),
-        (0, 1, False, True),
-        (20, None, False, True),
-        (20, None, True, True),
-        (20, 1, True, True),
-        (None, None, False, False),
-        (None, 1000, False, False),
+        ("4.3.6", queue(20), False),
+        ("4.3.6", queue(2), False),
+        ("4.3.6", queue(1), True),
+        ("4.3.6", queue(0), True),
+        ("4.3.6", queue(0, "exchange 'dead'"), False),
+        ("4.2.5", queue(20), True),
+        ("4.2.5", queue(20, "exchange 'dead'"), False),
+        ("4.2.5", queue(None), False),
     ],
 )
-def test_delivery_limit_warns_regardless_of_the_retry_limit(
-    limit: int | None, max_attempts: int | None, has_dead_letter: bool, warns: bool
-) -> None:
-    """A crash also counts as a delivery, for every message that was in flight."""
-    warning = delivery_limit_warning(queue(limit), max_attempts=max_attempts, has_dead_letter=has_dead_letter)
-    assert (warning is not None) is warns
-
-
-@pytest.mark.parametrize("max_attempts", [None, 3, 100])
-def test_queue_with_a_dead_letter_destination_does_not_warn(max_attempts: int | None) -> None:
-    """Messages that exceed the delivery limit are kept there."""
-    assert (
-        delivery_limit_warning(queue(3, "queue 'orders.dead'"), max_attempts=max_attempts, has_dead_letter=False)
-        is None
-    )
-
-
-@pytest.mark.parametrize(
-    ("limit", "max_attempts", "parts"),
-    [
-        (
-            20,
-            None,
-            ["'orders'", "after 21 deliveries (delivery limit 20)", "max_attempts is not set", "x-delivery-limit -1"],
-        ),
-        (3, 4, ["'orders'", "after 4 deliveries (delivery limit 3)", "below max_attempts=4", "A crash"]),
-        (3, 3, ["'orders'", "after 4 deliveries (delivery limit 3)", "a lost connection", "x-dead-letter-exchange"]),
-        (0, 2, ["'orders'", "after 1 delivery (delivery limit 0)", "max_attempts=2", "x-dead-letter-exchange"]),
-        (1, 5, ["'orders'", "after 2 deliveries (delivery limit 1)", "max_attempts=5", "x-delivery-limit"]),
-    ],
-)
-def test_warning_gives_the_number_of_deliveries_and_the_remedy(
-    limit: int, max_attempts: int | None, parts: list[str]
-) -> None:
-    warning = delivery_limit_warning(queue(limit), max_attempts=max_attempts, has_dead_letter=False)
-    assert warning is not None
-    assert [part for part in parts if part not in warning] == []
-    assert ("Retries can also reach the limit" in warning) is (max_attempts is None or max_attempts > limit)
-
-
-@pytest.mark.parametrize("info", [queue(20, "exchange 'dead'"), queue(None)])
-def test_following_the_advice_removes_the_warning(info: QueueInfo) -> None:
-    assert delivery_limit_warning(info, max_attempts=None, has_dead_letter=False) is None
-
-
-@pytest.mark.parametrize(("max_attempts", "warns"), [(4, False), (5, True)])
-def test_a_delivery_limit_that_ends_the_attempts_early_is_reported(max_attempts: int, warns: bool) -> None:
-    warning = delivery_limit_warning(queue(3, "queue 'orders.dead'"), max_attempts=max_attempts, has_dead_letter=True)
-    assert ("before it has had max_attempts" in (warning or "")) == warns
+def test_a_delivery_limit_is_warned_of_only_where_a_copy_can_come_too_late(release, info, warns) -> None:
+    assert (delivery_limit_warning(Peer("RabbitMQ", release), info) is not None) is warns

@@ -11,7 +11,7 @@ from trio.abc import Clock
 from actors import Subscription, connected, open_runtime
 from links.amqp import Metadata
 from links.amqp.vendors.rabbitmq import Peer
-from settlement import Delivery, RetryAfter
+from settlement import Copies, Delivery, RetryAfter
 from tests.support.amqp_fixtures import Embedded, Handler, never_lost, on_brokers
 
 pytestmark = [pytest.mark.amqp, on_brokers("embedded")]
@@ -89,7 +89,7 @@ async def test_health_shows_locks_that_keep_expiring(backend: Embedded, clock: C
 
 async def test_a_delay_after_the_lock_requeues_the_original(backend: Embedded, clock: Clock) -> None:
     name, broker, handler = await backend.queue(), backend.broker(), Handler({b"m": [RetryAfter(1)]})
-    async with open_runtime(Subscription(broker.queue(name), handler)) as runtime:
+    async with open_runtime(Subscription(broker.queue(name, delays=Copies()), handler)) as runtime:
         await broker.publisher(name).publish(b"m", metadata=Metadata(annotations={"x-opt-locked-until": 0}))
         await handler.has(b"m", b"m")
     assert (runtime.ledger(name).superseded, runtime.ledger(name).delayed) == (1, 0)
