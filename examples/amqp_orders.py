@@ -1,8 +1,8 @@
 """Run the order service from `orders.py` on AMQP 1.0.
 
-The example publishes a file of orders as durable messages and handles eight at a time. `Hold` keeps a delayed order
-unsettled at the broker, so a crash cannot lose it. An order that fails three times goes to a dead-letter queue, which a
-second subscription consumes.
+The example publishes a file of orders as durable messages and handles eight at a time. A delayed order stays with
+the broker, so a crash cannot lose it. An order that fails three times goes to a dead-letter queue, which a second
+subscription consumes.
 
 Halfway through, the service is cancelled and restarted, and the broker redelivers the orders that were in flight. At
 the end, the ledgers are checked against the input file and the number of messages left at the broker.
@@ -39,7 +39,7 @@ from examples.orders import (
     snapshot,
 )
 from links.amqp import AmqpBroker, EmbeddedBroker
-from settlement import Backoff, Hold, Ledger, Policy
+from settlement import Backoff, Ledger, Policy
 
 QUEUE, DEAD = "example.orders", "example.orders.dead"
 STALL_TIMEOUT = 5.0
@@ -52,7 +52,7 @@ async def open_broker(url: str | None) -> AsyncGenerator[tuple[AmqpBroker, Calla
     if url is None:
         embedded = EmbeddedBroker()
         async with embedded.serve() as embedded_url:
-            broker = AmqpBroker(embedded_url, durable=True)
+            broker = AmqpBroker(embedded_url)
 
             async def count_embedded() -> int:
                 return sum(len(embedded.ready(name)) + embedded.unsettled(name) for name in (QUEUE, DEAD))
@@ -60,7 +60,7 @@ async def open_broker(url: str | None) -> AsyncGenerator[tuple[AmqpBroker, Calla
             async with connected(broker):
                 yield broker, count_embedded
         return
-    broker = AmqpBroker(url, durable=True)
+    broker = AmqpBroker(url)
     async with connected(broker), broker.management() as management:
         for name in (QUEUE, DEAD):
             await management.declare(name, kind="quorum")
@@ -74,7 +74,7 @@ async def open_broker(url: str | None) -> AsyncGenerator[tuple[AmqpBroker, Calla
 def subscriptions(broker: AmqpBroker) -> tuple[Subscription[Order], Subscription[bytes]]:
     """Subscribe to the orders and to their dead-letter queue."""
     orders = Subscription(
-        broker.queue(QUEUE, delays=Hold(50)),
+        broker.queue(QUEUE),
         fulfil,
         decode=decode,
         policy=Policy(max_attempts=MAX_ATTEMPTS, dead_letter=DEAD, on_error=Backoff(RETRY_DELAY)),

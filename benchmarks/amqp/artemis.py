@@ -25,7 +25,6 @@ from benchmarks.rounds import UNLIMITED, Comparison, Peer
 from benchmarks.stopwatch import Timing
 from links.amqp import AmqpBroker
 from links.amqp.engine.events import Terminus
-from settlement import Copies
 from tests.interop import compiled
 from tests.servers import activemq
 from tests.servers.packages import Unavailable
@@ -90,7 +89,7 @@ def our_stop(server: activemq.Server) -> float:
     """Acknowledge one message, and return the milliseconds that it then takes to drain and disconnect."""
 
     async def run(queue: Artemis) -> float:
-        source = AmqpBroker(queue.url).queue(queue.queue, credit=CREDIT, delays=Copies())
+        source = AmqpBroker(queue.url).queue(queue.queue, credit=CREDIT)
         async with open_runtime(Subscription(source, nothing, policy=POLICY)) as runtime:
             await queue.check(0)
             start = time.perf_counter()

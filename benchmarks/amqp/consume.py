@@ -23,7 +23,7 @@ from links.amqp.engine.events import ACCEPTED, Terminus
 from links.amqp.wire.headers import Headers, identity
 from links.amqp.wire.sections import quick
 from links.amqp.wire.values import LONG_BINARY
-from settlement import Ack, Copies, Delivery, Outcome
+from settlement import Ack, Delivery, Outcome
 
 CONCURRENCY: Final = 32
 CREDITS: Final = (200, 1000)
@@ -44,7 +44,7 @@ async def read(delivery: Delivery[bytes]) -> Outcome:
 
 def ours(rabbit: Rabbit, count: int, credit: int, reads: bool) -> Timing:
     """Consume through the runtime."""
-    queue = AmqpBroker(rabbit.url).queue(rabbit.queue, credit=credit, delays=Copies())  # explicit: no warning
+    queue = AmqpBroker(rabbit.url).queue(rabbit.queue, credit=credit)
     stopwatch = Stopwatch()
     trio.run(drive, queue, count, CONCURRENCY, stopwatch, read if reads else nothing)
     return stopwatch.timing(count)

@@ -22,13 +22,12 @@ from benchmarks.result import CPU
 from benchmarks.rounds import UNLIMITED, Comparison, Peer
 from benchmarks.stopwatch import Stopwatch, Timing
 from links.amqp import AmqpBroker
-from settlement import Copies
 
 CREDIT: Final = 1000
 
 
 def consume(instruments: list[Instrument], rabbit: Rabbit, count: int, credit: int, _reads: bool) -> Timing:
-    queue = AmqpBroker(rabbit.url).queue(rabbit.queue, credit=credit, delays=Copies())
+    queue = AmqpBroker(rabbit.url).queue(rabbit.queue, credit=credit)
     stopwatch = Stopwatch()
     trio.run(partial(drive, queue, count, CONCURRENCY, stopwatch, read, instruments=instruments))
     return stopwatch.timing(count)

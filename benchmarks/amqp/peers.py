@@ -120,7 +120,8 @@ def publish(rabbit: Rabbit, count: int) -> Timing:
     properties = {name: value.decode() for name, value in HEADERS.items()}
     stopwatch()
     for number in range(count):
-        delivery = sender.send(proton.Message(id=f"{number:032}", properties=properties, body=BODY, inferred=True))
+        message = proton.Message(id=f"{number:032}", properties=properties, body=BODY, inferred=True, durable=True)
+        delivery = sender.send(message)
         assert delivery.remote_state == proton.Delivery.ACCEPTED
     stopwatch()
     connection.close()
@@ -146,7 +147,9 @@ class _Publisher(MessagingHandler):
     def on_sendable(self, _event: Any) -> None:
         while self.sent < min(self._count, self.confirmed + self._window) and self._sender.credit:
             self._sender.send(
-                proton.Message(id=f"{self.sent:032}", properties=self._properties, body=BODY, inferred=True)
+                proton.Message(
+                    id=f"{self.sent:032}", properties=self._properties, body=BODY, inferred=True, durable=True
+                )
             )
             self.sent += 1
 

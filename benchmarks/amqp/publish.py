@@ -1,4 +1,4 @@
-"""`amqp-publish`: publish 1 KiB messages to a RabbitMQ quorum queue and wait for the confirmations.
+"""`amqp-publish`: publish durable 1 KiB messages to a RabbitMQ quorum queue and wait for the confirmations.
 
 `amqp-publish-1000` uses many more tasks than RabbitMQ grants credit (170), to show the cost of waiting for credit.
 """
