@@ -44,6 +44,8 @@ from settlement import Backoff, Ledger, Policy
 QUEUE, DEAD = "example.orders", "example.orders.dead"
 STALL_TIMEOUT = 5.0
 """Seconds without progress after which the example stops waiting."""
+QUIET_TIME = 1.0
+"""Seconds without progress after which no order can be waiting for a retry. The broker does not count such orders."""
 
 
 @asynccontextmanager
@@ -105,11 +107,11 @@ async def serve(
                 print(f"{orders.acked} orders acked")
             if orders.acked >= cancel_at:
                 nursery.cancel_scope.cancel()
-            elif orders.in_flight == dead.in_flight == 0 and (
-                await count_remaining() == 0 or trio.current_time() > last_progress + STALL_TIMEOUT
-            ):
-                runtime.drain()
-                break
+            elif orders.in_flight == dead.in_flight == 0:
+                idle = trio.current_time() - last_progress
+                if idle > STALL_TIMEOUT or (idle > QUIET_TIME and await count_remaining() == 0):
+                    runtime.drain()
+                    break
             await next_change(runtime, seen)
     return runtime.ledger(QUEUE), runtime.ledger(DEAD)
 
