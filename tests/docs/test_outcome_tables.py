@@ -77,5 +77,5 @@ def test_on_amqp_an_uncounted_delay_needs_a_copy_except_with_native():
 
 def test_pubsub():
     expected = {case: plan(pubsub.decide, pubsub.Facts("subscription", 5), case) for case in CASES}
-    assert expected.pop("`RetryAfter(9, counted=False)`") == expected["`RetryAfter(9)`"]
+    assert expected.pop("`RetryAfter(9, counted=False)`") == expected["`Retry()` on the last attempt"]
     assert column("subscriptions-on-brokers", "Outcome", "Result") == expected
