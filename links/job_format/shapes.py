@@ -38,14 +38,23 @@ class Field:
 
 @attrs.frozen(eq=False)
 class Object:
-    """An object with fields."""
+    """An object with fields.
+
+    Attributes:
+        fields: Its fields, in the order of their keys.
+    """
 
     fields: list[Field]
 
 
 @attrs.frozen(eq=False)
 class Array:
-    """An array whose `first` members have a shape each, and whose other members have the shape `rest`."""
+    """An array.
+
+    Attributes:
+        first: The shapes of its first members, if they have one each, as in a tuple.
+        rest: The shape of all other members.
+    """
 
     first: list[Shape]
     rest: Shape = None
@@ -53,21 +62,34 @@ class Array:
 
 @attrs.frozen(eq=False)
 class Dictionary:
-    """An object with any keys."""
+    """An object with any keys.
+
+    Attributes:
+        values: The shape of its values.
+    """
 
     values: Shape
 
 
 @attrs.frozen(eq=False)
 class Union:
-    """One of several shapes. With a single option, it is a reference that can be made before its target."""
+    """One of several shapes.
+
+    Attributes:
+        options: The shapes. With a single one, this is a reference that can be made before its target.
+    """
 
     options: list[Shape]
 
 
 @attrs.frozen(eq=False)
 class Converted:
-    """A value that one of the application's validators converts before it is decoded, perhaps from an older form."""
+    """A value that one of the application's validators converts before it is decoded, perhaps from an older form.
+
+    Attributes:
+        convert: Applies the validator.
+        result: The shape of the converted value.
+    """
 
     convert: Callable[[object], object]
     result: Shape
@@ -130,7 +152,11 @@ _OTHER_KIND: Final = _Match(fits=False, known=-1)
 
 @attrs.frozen
 class RenameFinder:
-    """Compares parsed JSON with a shape. `was_omissible` says whether the body's encoder may have left out a key."""
+    """Compares parsed JSON with a shape.
+
+    Attributes:
+        was_omissible: Returns whether the body's encoder may have left out a key.
+    """
 
     was_omissible: Callable[[str], bool]
 

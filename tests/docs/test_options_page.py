@@ -91,7 +91,9 @@ def test_passing_the_stated_defaults_to_handle_changes_nothing(needed):
     def built(**options):
         app = App(broker)
         app.handle(job, **needed, **options)(ship)
-        return attrs.asdict(app.subscription(job), recurse=False, filter=lambda field, _: field.name != "handler")
+        fields = attrs.asdict(app.subscription(job), recurse=False, filter=lambda field, _: field.name != "handler")
+        on_error, *_ = fields["policy"].actions  # A policy has None for its default.
+        return fields | {"policy": attrs.evolve(fields["policy"], on_error=on_error)}
 
     assert {name for name, default in stated.items() if default is ...} == WITHOUT_A_VALUE
     assert built(**{name: stated[name] for name in accepted.keys() - WITHOUT_A_VALUE}) == built()
