@@ -44,14 +44,15 @@ async def test_what_is_created_for_a_job_keeps_its_dead_letters(tables, options,
 
     job, broker = Job("mail", Email, **options), tables.broker()
     queue = broker.job_queue(job.name, job.source, **job.options)
-    policy = Policy(max_attempts=5, dead_letter=queue.dead_letter, record_failure=queue.record_failure)
+    policy = Policy(max_attempts=5, dead_letter=queue.dead_letter)
     subscription = Subscription(queue.source, reject, name=job.name, decode=job.decode, policy=policy)
     for creation in broker.creations(queue.source, policy):
         await creation.run()
     async with open_runtime(subscription) as runtime:
         await queue.publisher.publish(job.encode(Email("ada")))
         await runtime.wait_for("mail", dead_lettered=1, within=PATIENCE)
-    assert (queue.record_failure, tables.run(f"SELECT count(*) FROM {dead}")) == (recorded, [(1,)])  # noqa: S608
+    (letter,) = tables.run(f"SELECT * FROM {dead}")  # noqa: S608
+    assert ("x-failure-reason" in repr(letter)) == recorded
 
 
 @pytest.mark.parametrize("kind", ["standard", "shared", "source", "rows"])

@@ -1,4 +1,4 @@
-"""A retrying row of an app's job keeps its latest failure, which changes nothing else about the message."""
+"""A retrying row keeps its latest failure, which changes nothing else about the message."""
 
 import json
 import uuid
@@ -258,17 +258,21 @@ async def test_a_user_who_may_not_update_the_headers_retries_and_dead_letters(ba
 
 
 @backends("sqlite lease")
-@pytest.mark.parametrize("kind", ["subscription", "record_failure=False"])
-async def test_other_consumers_leave_the_headers_alone(backend, kind):
+@pytest.mark.parametrize("kind", ["subscription", "job"])
+@pytest.mark.parametrize("record_failure", [None, False])
+async def test_every_consumer_stores_the_cause_unless_it_is_told_not_to(backend, kind, record_failure):
     mail = Mail(backend)
     mail.add(None)
     if kind == "subscription":
-        policy = Policy(max_attempts=3, dead_letter="dead_mail", on_error=LATER, record_failure=True)
+        policy = Policy(max_attempts=3, dead_letter="dead_mail", on_error=LATER, record_failure=record_failure)
         mail.app.add(Subscription(mail.broker.queue(Table.standard("mail")), fail, policy=policy))
     else:
-        mail.app.handle(MAIL, on_error=LATER, record_failure=False)(fail)
+        mail.app.handle(MAIL, on_error=LATER, record_failure=record_failure)(fail)
     await mail.run(delayed=1)
-    assert mail.stored() == [None]
+    if record_failure is None:
+        assert mail.causes() == [("ValueError", "down", 1)]
+    else:
+        assert mail.stored() == [None]
 
 
 @backends("lease")
