@@ -111,6 +111,8 @@ class DeadLettering:
         """Whether to keep a replaced id in a header. A row that is still refused is tried again without that too."""
         self._removes_cause = self._writes_record
         """Whether to remove the cause of the last retry, which the failure record supersedes."""
+        self._unrecorded: tuple[Any, BaseException] | None = None
+        """The id of a row that cannot take its failure record, and the reason."""
         self._warnings: list[str] = []
         self._renumbered = False
         """Whether the latest attempt has given a row a new id."""
@@ -145,7 +147,6 @@ class DeadLettering:
     async def _run(self, session: Session) -> Sequence[Token]:
         """Attempt the dead-lettering, and repeat it after each failure that a changed attempt may avoid."""
         nested = session.in_transaction
-        without_record = None
         done: Sequence[Token] = ()
         for tries in range(1, _TRIES + 1):
             try:
@@ -165,15 +166,16 @@ class DeadLettering:
                     raise failure
             elif self._writes_record:
                 self._writes_record = False
-                without_record = failure
+                self._unrecorded = next(iter(self._actions)).id, failure
                 self._removes_cause = Failure.DENIED not in failure.failure
             elif self._writes_id and self._renumbered:
                 self._writes_id = False
             else:
                 raise failure
 
-        if without_record is not None and done:
-            self._warnings.append(self._no_record(done[0].id, without_record))
+        if self._unrecorded is not None and done:
+            row_id, cause = self._unrecorded
+            self._queue.record_refused(name_of(row_id), cause)
         for line in self._warnings:
             self._queue.warn("%s: %s", self._queue.spec, line)
         return done
@@ -266,7 +268,7 @@ class DeadLettering:
                 headers = with_headers(headers or row.headers, added)
         except (ValueError, RecursionError) as error:
             if self._writes_record:
-                self._warnings.append(self._no_record(row_id, error))
+                self._unrecorded = row_id, error
 
         if dead is None or new_id is None:
             return MovedRow(row_id, None, headers)
@@ -287,12 +289,6 @@ class DeadLettering:
             f"because {why}"
         )
         return MovedRow(row_id, new_id, headers)
-
-    def _no_record(self, row_id: Any, cause: BaseException) -> str:
-        return (
-            f"row {name_of(row_id)} is dead-lettered without its failure record ({cause}); check that column "
-            f"{self._queue.table.headers!r} is writable, holds a JSON object and has room for the record"
-        )
 
     async def _move_rows(
         self,

@@ -302,6 +302,15 @@ class PreparedQueue(Generic[Q]):
             "This is not logged for further rows",
         )
 
+    def record_refused(self, row_id: str, error: BaseException) -> None:
+        """Warn that a row was dead-lettered without its failure record. A column that refuses one may refuse all."""
+        self._warn_once(
+            "failure record",
+            f"{self.spec}: row {row_id} is dead-lettered without its failure record ({error}); check that column "
+            f"{self.table.headers!r} is writable, holds a JSON object and has room for the record, or set "
+            "record_failure=False. This is not logged for further rows",
+        )
+
     def _warn_once(self, subject: str, line: str) -> None:
         if subject not in self._warned:
             self._warned.add(subject)

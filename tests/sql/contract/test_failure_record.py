@@ -1,4 +1,4 @@
-"""`Policy(record_failure=True)` writes the cause in the transaction that moves the row."""
+"""The cause of a dead letter is written in the transaction that moves the row."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.slow
 
 
-POLICY = Policy(max_attempts=5, dead_letter="dead", record_failure=True)
+POLICY = Policy(max_attempts=5, dead_letter="dead")
 
 
 async def reject(delivery: Delivery[Any]) -> DeadLetter:
@@ -66,7 +66,7 @@ async def test_a_row_that_cannot_take_the_record_is_moved_unchanged(
     async with serving(backend, reject, POLICY, backend.queue(backend.table(headers="short"))) as (_, ledger):
         await until(lambda: ledger().dead_lettered == 2)
     assert [row["short"] for row in backend.rows("dead")] == ["{}", "not JSON"]
-    assert caplog.text.count("without its failure record") == 2
+    assert caplog.text.count("without its failure record") == 1
 
 
 @backends("lease")
@@ -76,13 +76,14 @@ async def test_other_ways_to_dead_letter_record_too(backend: Backend, custom: bo
     broker = backend.broker()
     statements = {"dead_letter": "UPDATE jobs SET attempt = 99 WHERE id = :id"} if custom else {}
     to = "dead" if custom else broker.publisher(backend.table("dead"))
-    policy = Policy(max_attempts=5, dead_letter=to, record_failure=True)
+    policy = Policy(max_attempts=5, dead_letter=to)
     async with serving(backend, reject, policy, broker.queue(backend.table(), custom=statements)) as (_, ledger):
         await until(lambda: ledger().dead_lettered == 1)
     assert headers(backend.row("jobs" if custom else "dead"))["x-failure-source"] == "jobs"
 
 
 @backends("sqlite lease")
-def test_a_table_without_headers_is_refused(backend: Backend) -> None:
+def test_a_table_without_headers_is_refused_if_the_record_is_required(backend: Backend) -> None:
+    policy = Policy(max_attempts=5, dead_letter="dead", record_failure=True)
     with pytest.raises(ValueError, match="needs a writable headers column in table 'jobs'"):
-        Subscription(backend.queue(backend.table(headers=None)), reject, policy=POLICY)
+        Subscription(backend.queue(backend.table(headers=None)), reject, policy=policy)

@@ -255,6 +255,8 @@ async def test_a_user_who_may_not_update_the_headers_retries_and_dead_letters(ba
             backend.run(f"DROP OWNED BY {user}")
         backend.run(f"DROP USER {user}")
     assert caplog.text.count("grant this user UPDATE on column 'headers'") == 1
+    # PostgreSQL adds the record while it copies the row, which needs no UPDATE.
+    assert caplog.text.count("without its failure record") == (0 if backend.postgres else 1)
 
 
 @backends("sqlite lease")
