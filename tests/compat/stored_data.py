@@ -65,7 +65,8 @@ async def write_queue_rows(url: str, database: sqlite3.Connection) -> None:
 
     database.executescript(JOBS.ddl("sqlite"))
     broker = SqlBroker(url)
-    publisher, policy = broker.publisher(JOBS), Policy(max_attempts=2, dead_letter="dead_jobs")
+    unrecorded = {"record_failure": False} if hasattr(Table, "standard") else {}  # Format 1 has no such option.
+    publisher, policy = broker.publisher(JOBS), Policy(max_attempts=2, dead_letter="dead_jobs", **unrecorded)
     async with open_runtime(Subscription(broker.queue(JOBS), handler, policy=policy)) as runtime:
         for body in outcomes:
             await publisher.publish(body, HEADERS, key="k")
@@ -145,7 +146,7 @@ async def write_failure_records(url: str, database: sqlite3.Connection) -> None:
     broker = SqlBroker(url)
     for dead_letter, table in standard_queues().items():
         await broker.create(table)
-        policy = Policy(max_attempts=2, dead_letter=dead_letter, record_failure=True)
+        policy = Policy(max_attempts=2, dead_letter=dead_letter, on_error=Retry(), record_failure=True)
         async with open_runtime(Subscription(broker.queue(table), handler, policy=policy)) as runtime:
             await broker.publisher(table).publish(BINARY, HEADERS, key="k")
             await broker.publisher(table).publish(b"raised")

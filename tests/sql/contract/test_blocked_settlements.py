@@ -292,7 +292,7 @@ async def test_a_drain_releases_the_rows_of_many_handlers_together(backend, max_
     jobs = Subscription(backend.queue(), handler, concurrency=100, policy=policy)
     async with open_runtime(jobs, grace=0, close_timeout=60):
         await until(lambda: len(started) == 100, within=20)
-    assert backend.run("SELECT DISTINCT locked_until, attempt FROM jobs") == [(None, min(max_attempts, 2))]
+    assert backend.run("SELECT DISTINCT locked_until, attempt FROM jobs") == [(None, 1)]
     assert len(writes) < 5
 
 
@@ -362,7 +362,7 @@ async def test_a_drain_releases_a_row_that_waits_after_the_others(backend, max_a
             await until(lambda: handled, within=30)
             execute(LOCK_GATES)
             nursery.start_soon(unlock)
-    assert (leased(), [row["attempt"] for row in backend.rows()]) == ([], [min(max_attempts, 2)] * 2)
+    assert (leased(), [row["attempt"] for row in backend.rows()]) == ([], [1, 1])
 
 
 @backends("postgres lease", "mariadb lease", "mysql lease")

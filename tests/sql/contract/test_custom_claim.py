@@ -15,7 +15,7 @@ from actors import BatchSubscription, Subscription, open_runtime
 from links.abc import Link, Received
 from links.errors import LeaseLost, LinkRefused, NotApplied, OperationFailed
 from links.sql.model.timing import TIMING
-from settlement import Ack, Delivery, Retry
+from settlement import Ack, Delivery, Drop, Policy, Retry
 from tests.support.custom_sql import LEASE, ROW_LOCK, SQLITE, JobsTable, create_jobs
 from tests.support.sql_links import bodies, order
 from tests.support.waiting import PATIENCE, UNTIL_FULL, until
@@ -161,7 +161,7 @@ async def test_an_empty_claim_fetches_nothing(jobs: JobsTable) -> None:
     ],
 )
 async def test_a_row_that_cannot_be_fetched_is_undecodable(jobs: JobsTable, fetch: str, why: str) -> None:
-    """The default policy drops it without calling the handler."""
+    """The policy decides, and the handler is not called."""
     jobs.add(2)
     jobs.run("UPDATE jobs SET grp = 'elsewhere' WHERE id = 2")
     async with jobs.linked(jobs.queue({"claim": jobs.claim, "fetch": fetch})) as link:
@@ -173,10 +173,9 @@ async def test_a_row_that_cannot_be_fetched_is_undecodable(jobs: JobsTable, fetc
     async def handle(_: Delivery[bytes]) -> None:
         raise AssertionError
 
+    queue, policy = jobs.queue({"claim": jobs.claim, "fetch": fetch}), Policy(on_undecodable=Drop())
     with trio.fail_after(PATIENCE):
-        async with open_runtime(
-            Subscription(jobs.queue({"claim": jobs.claim, "fetch": fetch}), handle, name="s")
-        ) as runtime:
+        async with open_runtime(Subscription(queue, handle, name="s", policy=policy)) as runtime:
             await until(lambda: runtime.ledger("s").dropped == 1)
     assert jobs.rows("done IS NOT NULL") == [(True,), (False,)]
 

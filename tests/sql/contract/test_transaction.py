@@ -148,7 +148,8 @@ def slow_statement(backend: Backend) -> str:
 
 @backends(long=())
 async def test_cancellation_interrupts_the_statement_rolls_back_and_releases_the_row(backend: Backend) -> None:
-    expected = backend.row() | {"attempt": 1 if backend.row_lock else 2}
+    """A drain gives the attempt back. A cancelled runtime does not, unless the claim never counted it."""
+    expected = backend.row() | {"attempt": 2 if backend.mysql and not backend.row_lock else 1}
     started = trio.Event()
 
     def running() -> bool:

@@ -319,7 +319,7 @@ async def test_a_cancelled_batch_is_left_unsettled(database: str, strategy: str,
                 await trio.sleep_forever()
     assert runtime is not None
     assert runtime.ledger("jobs").unsettled == 3
-    counted = int(strategy == "advisory")  # The claim counted an attempt, and the handler started.
+    counted = int(strategy == "advisory" and how == "fail_fast")  # Only a drain gives the claim's attempt back.
     assert tables.rows() == [{**row, "attempt": row["attempt"] + counted} for row in before]
     await until_unlocked(tables)
 
