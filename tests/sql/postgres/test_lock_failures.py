@@ -277,7 +277,9 @@ async def test_a_batch_is_retried_if_its_handler_times_out(database: str, strate
             await trio.sleep_forever()
 
     source = tables.broker().queue(tables.table(), claim=STRATEGIES[strategy])
-    subscription = BatchSubscription(source, handle, size=3, within=0.2, policy=Policy(on_error=Retry()))
+    subscription = BatchSubscription(
+        source, handle, size=3, isolate_failures=False, within=0.2, policy=Policy(on_error=Retry())
+    )
     with trio.fail_after(20):
         async with open_runtime(subscription) as runtime:
             await until(lambda: runtime.ledger("jobs").acked == 3, within=30)
