@@ -27,6 +27,7 @@ class Publishers:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._publishers: dict[str, Publisher] = {}
+        self._warned_of_record = False
 
     async def publish(self, step: Publish, on_slow: Callable[[str], None]) -> None:
         """Publish and wait for confirmation, calling `on_slow` with a reason every `SLOW` seconds until then.
@@ -38,7 +39,7 @@ class Publishers:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_report_delay, publisher, on_slow)
             try:
-                await _send(publisher, step)
+                await self._send(publisher, step)
             except Exception as error:  # noqa: BLE001 -- raised below, outside the nursery's exception group
                 failure = error
             nursery.cancel_scope.cancel()
@@ -58,24 +59,27 @@ class Publishers:
             self._publishers[name] = self._broker.publisher(name)
         return self._publishers[name]
 
-
-async def _send(publisher: Publisher, step: Publish) -> None:
-    """Send the message. Its failure record is left out if that is what makes the destination refuse it."""
-    message = step.letter
-    if step.failure is None:
-        await publisher.send(message)
-        return
-    inherited = {name: value for name, value in message.headers.items() if name != PLACE_HEADER}
-    try:
-        await publisher.send(attrs.evolve(message, headers={**inherited, **step.failure.headers}))
-    except PublishNotAccepted as refusal:
-        await publisher.send(message)
-        log.warning(
-            "%s: a dead letter was published to %s without its failure record, because it was refused with it: %s",
-            step.failure.source,
-            publisher.name,
-            refusal,
-        )
+    async def _send(self, publisher: Publisher, step: Publish) -> None:
+        """Send the message. Its failure record is left out if that is what makes the destination refuse it."""
+        message = step.letter
+        if step.failure is None:
+            await publisher.send(message)
+            return
+        inherited = {name: value for name, value in message.headers.items() if name != PLACE_HEADER}
+        try:
+            await publisher.send(attrs.evolve(message, headers={**inherited, **step.failure.headers}))
+        except PublishNotAccepted as refusal:
+            await publisher.send(message)
+            if self._warned_of_record:
+                return
+            self._warned_of_record = True
+            log.warning(
+                "%s: a dead letter was published to %s without its failure record, because it was refused with it: %s. "
+                "This is not logged for further messages",
+                step.failure.source,
+                publisher.name,
+                refusal,
+            )
 
 
 async def _report_delay(publisher: Publisher, on_slow: Callable[[str], None]) -> None:
