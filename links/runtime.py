@@ -7,14 +7,11 @@ public.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Generator, Hashable, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, Final, Protocol, TypeVar, cast
-
-import trio
 
 from links.abc import Broker
 
@@ -42,25 +39,6 @@ def keep_open(broker: Broker) -> None:
     if (open_broker := OPEN_BROKER.get()) is not None:
         with suppress(RuntimeError):
             open_broker(broker)
-
-
-TIME_LIMIT: ContextVar[trio.CancelScope | None] = ContextVar("time_limit", default=None)
-"""In a handler that has `within`, the cancel scope that enforces it."""
-
-
-@contextmanager
-def outside_time_limit() -> Generator[None]:
-    """Do not count a block towards the calling handler's `within`, because it only waits for other handlers."""
-    scope = TIME_LIMIT.get()
-    if scope is None or scope.deadline == math.inf:  # Another task of the handler may have stopped the clock.
-        yield
-        return
-    left = scope.deadline - trio.current_time()
-    scope.deadline = math.inf
-    try:
-        yield
-    finally:
-        scope.deadline = trio.current_time() + left
 
 
 class Problems(Protocol):

@@ -38,7 +38,8 @@ from actors.subscription import AnySubscription, BatchSubscription
 from actors.supervision.drain import Drain
 from links.abc import Received, log
 from links.base.cleanup import CleanupLimit
-from links.runtime import PROBLEMS, TIME_LIMIT
+from links.base.time_limit import TIME_LIMIT
+from links.runtime import PROBLEMS
 from settlement.circuit import Charge
 from settlement.groups import raise_bare
 from settlement.outcomes import SKIPPED, Ack, is_ack, per_delivery

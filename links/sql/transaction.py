@@ -9,8 +9,9 @@ from typing import Any, Protocol, cast
 import trio
 
 from links.abc import log, log_fields
+from links.base.time_limit import outside_time_limit
 from links.errors import LinkBroken, Misconfigured, OperationFailed, TransactionUsageError, Unavailable
-from links.runtime import PROBLEMS, keep_open, outside_time_limit
+from links.runtime import PROBLEMS, keep_open
 from links.sql.connections.runner import BlockScoped
 from links.sql.connections.transaction_pool import PooledTransaction, held, let_go
 from links.sql.connections.transactions import End, Transaction, moment

@@ -26,8 +26,9 @@ import trio
 
 from links.abc import log, log_fields
 from links.base.cleanup import CleanupLimit
+from links.base.time_limit import outside_time_limit
 from links.errors import LinkError, LinkRefused, OperationFailed, TransactionEnded
-from links.runtime import PROBLEMS, keep_open, outside_time_limit
+from links.runtime import PROBLEMS, keep_open
 from links.sql.broker import SqlBroker
 from links.sql.connections.transactions import End, Transaction
 from links.sql.consuming.handler_transactions import (

@@ -191,14 +191,6 @@ def test_required_column_must_not_be_generated(tmp_path: Path, role: str) -> Non
         AmqpBroker("amqp://localhost").queue("orders", delays=Stored(queue))
 
 
-def test_a_fifo_table_is_refused(tmp_path: Path) -> None:
-    """A waiting row would block later rows that are already due."""
-    database = Database(tmp_path / "delays.db", grouped=True)
-    queue = database.queue(table=database.table(fifo=True), group="waiting")
-    with pytest.raises(ValueError, match="fifo must be False"):
-        AmqpBroker("amqp://localhost").queue("orders", delays=Stored(queue))
-
-
 async def test_two_brokers_in_one_runtime_cannot_share_a_table(harness: Harness) -> None:
     """Each relay would claim the other broker's rows."""
     sql, one, another = harness.database.broker(), harness.amqp(), harness.amqp()

@@ -1,0 +1,28 @@
+"""Lets a transport stop the clock of a handler's `within`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+import trio
+
+TIME_LIMIT: ContextVar[trio.CancelScope | None] = ContextVar("time_limit", default=None)
+"""In a handler that has `within`, the cancel scope that enforces it."""
+
+
+@contextmanager
+def outside_time_limit() -> Generator[None]:
+    """Do not count a block towards the calling handler's `within`, because it only waits for other handlers."""
+    scope = TIME_LIMIT.get()
+    if scope is None or scope.deadline == math.inf:  # Another task of the handler may have stopped the clock.
+        yield
+        return
+    left = scope.deadline - trio.current_time()
+    scope.deadline = math.inf
+    try:
+        yield
+    finally:
+        scope.deadline = trio.current_time() + left
