@@ -10,7 +10,7 @@ from typing import Any, Final
 import attrs
 
 from settlement.delivery import Delivery
-from settlement.groups import leaves
+from settlement.groups import leaves, linked
 from settlement.masking import mask_urls
 from settlement.outcomes import DeadLetter, Outcome, Retry
 
@@ -163,9 +163,18 @@ def describe_error(error: Exception) -> str:
     return description
 
 
+def quotes_secret(error: BaseException) -> bool:
+    """Return whether an exception, or one that is linked to it, quotes a URL with credentials or query values."""
+    return any(mask_urls(text) != text for text in map(_unmasked_text, linked([error])))
+
+
 def _text(error: Exception) -> str:
+    return mask_urls(_unmasked_text(error))
+
+
+def _unmasked_text(error: BaseException) -> str:
     try:
-        return mask_urls(" ".join([str(error), *getattr(error, "__notes__", ())]))
+        return " ".join([str(error), *getattr(error, "__notes__", ())])
     except Exception:  # noqa: BLE001 -- a broken `__str__` must not prevent the dead letter
         return "<str() failed>"
 

@@ -1,7 +1,8 @@
-"""Helpers that flatten and unwrap exception groups."""
+"""Helpers that flatten and unwrap exception groups and chains."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from typing import NoReturn, TypeVar, cast
 
 E = TypeVar("E", bound=BaseException)
@@ -29,3 +30,18 @@ def raise_bare(error: BaseException) -> NoReturn:
     finally:
         error.__context__ = context
         del error, context  # The traceback refers to this frame, and that cycle would keep its tasks in memory.
+
+
+def linked(errors: Iterable[BaseException]) -> Iterator[BaseException]:
+    """Yield some exceptions with all their causes, contexts and members, each once."""
+    seen = set[int]()
+    pending: list[BaseException | None] = [*errors]
+    while pending:
+        error = pending.pop()
+        if error is None or id(error) in seen:
+            continue
+        seen.add(id(error))
+        yield error
+        pending += [error.__cause__, error.__context__]
+        if isinstance(error, BaseExceptionGroup):
+            pending += cast("BaseExceptionGroup[BaseException]", error).exceptions

@@ -629,8 +629,9 @@ class App(Generic[S]):
         if self._open is None:
             raise NotConnected(
                 f"job {job.name!r} was not published, because the app is not open; enter `async with "
-                "app.open(consume=False)` once, when the program starts. In a synchronous web server, use "
-                "links.sql.insert(connection, job, message), which needs no open app"
+                "app.open(consume=False)` once, when the program starts. If it was open and has failed, the log says "
+                "why. In a synchronous web server, use links.sql.insert(connection, job, message), which needs no "
+                "open app"
             )
         service, placement = self._open
         publisher = placement.queue(job).publisher

@@ -21,6 +21,8 @@ from functools import lru_cache
 from types import FrameType, FunctionType, TracebackType
 from typing import Final, cast
 
+from settlement.groups import linked
+
 _RESUMABLE: Final = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _MOST_KEPT: Final = 8
 """The most exceptions that are kept for one call. Middleware may call the handler any number of times."""
@@ -34,19 +36,10 @@ class Raised(deque[BaseException]):
 
     def free_variables(self) -> None:
         """Forget the exceptions, and detach them and all that are linked to them from their frames."""
-        seen = set[int]()
-        pending: list[BaseException | None] = [self.pop() for _ in range(len(self))]
-        while pending:
-            error = pending.pop()
-            if error is None or id(error) in seen:
-                continue
-            seen.add(id(error))
+        for error in linked([self.pop() for _ in range(len(self))]):
             _clear_plain_frames(error.__traceback__)
             # An assignment would fail on a frozen dataclass.
             BaseException.with_traceback(error, _without_variables(error.__traceback__))
-            pending += [error.__cause__, error.__context__]
-            if isinstance(error, BaseExceptionGroup):
-                pending += cast("BaseExceptionGroup[BaseException]", error).exceptions
 
 
 RAISED: Final[ContextVar[Raised]] = ContextVar("trio_settlement.raised")

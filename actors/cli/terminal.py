@@ -23,6 +23,7 @@ from actors.reporting.json_log import json_fields, naming_calls
 from links.abc import log
 from links.errors import LinkError
 from settlement.groups import leaves
+from settlement.masking import mask_urls
 
 # The exit codes.
 FAILED = 1
@@ -100,7 +101,7 @@ class Terminal(logging.Handler):
         """Write a log record."""
         try:
             level = record.levelname.lower()
-            trace = "".join(traceback.format_exception(record.exc_info[1])) if record.exc_info else ""
+            trace = _traceback_of(record.exc_info[1]) if record.exc_info else ""
             if self.as_json:
                 self.note(level, record.getMessage(), trace, **json_fields(record))
             else:
@@ -167,7 +168,7 @@ class Terminal(logging.Handler):
                 expected = False
         trace = ""
         if self.debug or not expected:
-            trace = "".join(traceback.format_exception(error))
+            trace = _traceback_of(error)
         self.note("error", text, trace)
         return code
 
@@ -210,3 +211,7 @@ class Terminal(logging.Handler):
 
 def _has_handlers(logger: logging.Logger) -> bool:
     return not all(isinstance(each, logging.NullHandler) for each in logger.handlers)
+
+
+def _traceback_of(error: BaseException | None) -> str:
+    return mask_urls("".join(traceback.format_exception(error)))

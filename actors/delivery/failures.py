@@ -15,14 +15,15 @@ from settlement.groups import leaves
 from settlement.ledger import FinalStatus
 from settlement.outcomes import RetryAfter
 from settlement.plans import DelayIgnored
-from settlement.policy import FailFast
+from settlement.policy import DEFAULT_FAIL_FAST, FailFast
 
 _ADVICE: Final = {
     Stage.DECODING: "it cannot be decoded: fix the decoder or the message, or change on_undecodable in the Policy",
     Stage.RETURNING: "make the handler return None or an outcome",
     Stage.SETUP: "the handler would fail in the same way for every message, so change it as the cause says",
 }
-"""What to do if the runtime stops at these stages. `HandlerFailed` has the advice for the others."""
+"""What to do if the runtime stops at these stages."""
+_AS_CHOSEN: Final = "on_error or failures has FailFast() for this exception, so fix its cause and restart"
 _SPARED: Final = "the service may be down, so the message will be tried again without using an attempt"
 _BROKEN_POLICY: Final = (
     "fix the Policy function (on_error, on_undecodable or failures) that raised or returned a wrong value"
@@ -65,7 +66,8 @@ class Failures:
                 raise HandlerFailed(name, delivery, advice=_BROKEN_POLICY) from decision.policy_error
             self._recorder.handler_raised(delivery, error, decision.outcome)
             if isinstance(decision.outcome, FailFast):
-                raise HandlerFailed(name, delivery, advice=_ADVICE.get(stage)) from error
+                otherwise = None if decision.outcome is DEFAULT_FAIL_FAST else _AS_CHOSEN
+                raise HandlerFailed(name, delivery, advice=_ADVICE.get(stage, otherwise)) from error
 
     def _log_failure(self, error: Exception, stage: Stage, decisions: Sequence[Decision]) -> None:
         name = self._subscription.name

@@ -27,6 +27,7 @@ from settlement.delivery import Delivery
 from settlement.failures import describe_error
 from settlement.groups import leaves
 from settlement.ledger import CopiesLost, CopiesOwed, CopiesPublished, Ended, Entry, FinalStatus, Ledger, Took
+from settlement.masking import mask_urls
 from settlement.outcomes import DeadLetter, Drop
 from settlement.plans import AttemptCounted, DelayBeyondLease, Notice, Plan, Unsayable
 from settlement.policy import Answer
@@ -165,7 +166,7 @@ class LedgerRecorder:
 
     def decided(self, delivery: Delivery[Any], plan: Plan[Any], ending: Answer, cause: Exception | None) -> None:
         """Log and report a plan that has a notice, or that drops or dead-letters the delivery."""
-        reason = ending.reason if isinstance(ending, Drop | DeadLetter) else ""
+        reason = mask_urls(ending.reason) if isinstance(ending, Drop | DeadLetter) else ""
         if cause is not None:
             reason = describe_error(cause)
         given_up = plan.line in (FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)

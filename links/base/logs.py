@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import logging
+import traceback
 from typing import Any
 
 from settlement.delivery import Delivery
+from settlement.failures import quotes_secret
+from settlement.masking import mask_urls
 
 _FIELDS = ("subscription", "delivery_id", "attempt")
 _CARRIER = "_trio_settlement_fields"
@@ -39,5 +42,17 @@ def _set_fields(record: logging.LogRecord) -> bool:
     return True
 
 
+def _mask_traceback(record: logging.LogRecord) -> bool:
+    """Keep the secrets of URLs out of a record's traceback. As a logging filter, this passes every record.
+
+    Formatters print `exc_text` if it is set. It is left to them otherwise, because formatting a traceback is slow.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    if error is not None and quotes_secret(error):
+        record.exc_text = mask_urls("".join(traceback.format_exception(error))).rstrip("\n")
+    return True
+
+
 log = logging.getLogger("trio_settlement")
 log.addFilter(_set_fields)
+log.addFilter(_mask_traceback)

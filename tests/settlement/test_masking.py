@@ -16,7 +16,7 @@ import urllib3
 from actors import Subscription, open_runtime
 from actors.testing import make_delivery
 from links.memory import MemoryBroker
-from settlement import DeadLetter, Policy
+from settlement import DeadLetter, Drop, Policy
 from settlement.failures import failure_of
 
 LETTERS = "JQXZ"
@@ -98,8 +98,7 @@ QUOTING = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("writer", [*PARSING, *QUOTING])
-async def test_no_part_of_a_secret_is_stored(writer, autojump_clock, caplog):
-    caplog.set_level("CRITICAL")
+async def test_no_part_of_a_secret_is_stored_or_logged(writer, autojump_clock, caplog):
     rng = random.Random(writer)  # noqa: S311
     endings = [(PARSING | QUOTING)[writer](random_url(rng, escaped=writer in PARSING)) for _ in range(150)]
     assert sum(has_secret(f"{each} {each!r} {getattr(each, '__notes__', '')}") for each in endings) > 75
@@ -117,6 +116,23 @@ async def test_no_part_of_a_secret_is_stored(writer, autojump_clock, caplog):
     for dead in broker.ready("dead"):
         reason = dead.headers["x-failure-reason"].decode()
         assert not has_secret(reason), f"{endings[int(dead.body)]!r} became {reason}"
+    assert "***" in caplog.text
+    assert not has_secret(caplog.text)
+
+
+async def test_a_secret_in_the_cause_of_an_exception_is_not_logged(autojump_clock, caplog):
+    url = random_url(random.Random(1), escaped=True)  # noqa: S311
+    assert has_secret(url)
+
+    async def handler(_delivery):
+        raise RuntimeError("the warehouse is down") from OSError(url)
+
+    broker = MemoryBroker()
+    broker.fill("q", [b""])
+    async with open_runtime(Subscription(broker.queue("q"), handler, policy=Policy(on_error=Drop()))) as runtime:
+        await runtime.wait_for("q", dropped=1)
+    assert "OSError" in caplog.text
+    assert not has_secret(caplog.text)
 
 
 def stored_reason(text):
