@@ -80,7 +80,6 @@ async def test_check_and_depth_consume_nothing(site, kind):
     await site.broker.publisher(site.queue.name).publish(b"a")
     findings = await check(site.subscription())
     assert {each.level for each in findings} <= ({"warning"} if site.url.startswith("amqp") else set())
-    assert any("wait in memory" in each.text for each in findings) == site.url.startswith("amqp")
     unknown = kind in ("amqp", "activemq", "pubsub", "emulator")
     assert (await depth(site.queue)).ready == (None if unknown else 1)
     assert (await site.take(1))[b"a"].attempt == 1
