@@ -271,11 +271,10 @@ async def test_cancelling_deletes_running_and_nested_members_and_nothing_else(ap
         await until(lambda: len(running) == 4 and runtime.ledger(PART.name).dead_lettered)
 
         assert await app.job_set("a").cancel() == 7
+        assert [server.count(job.name) for job in (PART, INNER, CLOSE)] == [1, 0, 1]
         assert await app.job_set("a").progress() == ONE_FAILED
         assert await app.job_set("a").cancel() == 0
         await until(lambda: running == {"b"})
-        # The row of a running member may be a slot of a limit, so it stays until its handler has stopped.
-        await until(lambda: [server.count(job.name) for job in (PART, INNER, CLOSE)] == [1, 0, 1])
 
     assert closed == []
 

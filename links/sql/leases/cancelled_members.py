@@ -29,7 +29,9 @@ def delete_if_cancelled(
     submissions: LeaseSubmissions,
 ) -> None:
     """Delete in the background the rows of those deliveries that were cancelled. No handler may be running for them."""
-    ids = [each.token.id for each in deliveries if each.delivery.member_of is not None]
+    ids = [
+        each.token.id for each in deliveries if each.delivery.member_of is not None and each.delivery.key is not None
+    ]
     if not ids:
         return
 

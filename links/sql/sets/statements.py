@@ -142,8 +142,9 @@ class SetStatements:
 
     @staticmethod
     def delete_unless_in_slot(table: TableSchema[Column], ids: list[Any]) -> Query:
-        """Delete members, except those whose leases may be slots. Even a row without a key can have one."""
-        return table.delete("id", f"{table['locked_until'].sql} IS NULL"), {"ids": ids}
+        """Delete members, except those whose leases may be slots of their keys."""
+        condition = f"({table['locked_until'].sql} IS NULL OR {table['partition_key'].sql} IS NULL)"
+        return table.delete("id", condition), {"ids": ids}
 
     @staticmethod
     def revoke(table: TableSchema[Column], ids: list[Any]) -> Query:

@@ -247,15 +247,9 @@ ONE_AT_A_TIME = [
 
 
 @everywhere
-@pytest.mark.parametrize(
-    ("kind", "options", "key"),
-    [
-        *(pytest.param(*each.values, "ada", id=each.id) for each in ONE_AT_A_TIME),
-        pytest.param(*ONE_AT_A_TIME[0].values, None, id="limited without a key"),
-    ],
-)
+@pytest.mark.parametrize(("kind", "options"), ONE_AT_A_TIME)
 @pytest.mark.parametrize("outcome", [None, Retry(), DeadLetter()], ids=str)
-async def test_a_cancelled_member_keeps_its_keys_slot_until_its_call_ends(site, kind, options, key, outcome):
+async def test_a_cancelled_member_keeps_its_keys_slot_until_its_call_ends(site, kind, options, outcome):
     job = Job("part", str, member=True, unique_key=True, **kind)
     app = app_on(site)
     events = []
@@ -271,12 +265,12 @@ async def test_a_cancelled_member_keeps_its_keys_slot_until_its_call_ends(site, 
         return outcome
 
     async with app.open(create=True):
-        await app.publish(job, "cancelled", key=key, member_of="album", unique_key="cover")
+        await app.publish(job, "cancelled", key="ada", member_of="album", unique_key="cover")
         await until(lambda: events)
         assert await app.job_set("album").cancel() == 1
         assert await app.job_set("album").progress() == SetProgress(waiting=0, failed=0)
 
-        assert await app.publish(job, "next", key=key, member_of="album", unique_key="cover")
+        assert await app.publish(job, "next", key="ada", member_of="album", unique_key="cover")
         await app.publish(job, "of another key", key="bob")
         await until(lambda: "of another key" in events)
         may_end.set()
