@@ -182,9 +182,11 @@ async def test_a_replay_stops_at_a_full_queue_and_goes_on_as_it_drains(site, kin
     assert (0 < first.done <= 10, first.failed, second.done) == (True, 0, 0)
     assert "no room" in first.incomplete
     assert ((await depth(site.queue)).ready, await site.letters().count()) == (first.done, 30 - first.done)
+    # A replay leaves room for all that a consumer may hold, which by default is more than this tiny queue takes.
+    subscription = subscribe(site.broker.queue(name, delays=Hold(1)), site.dead.name)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(site.take, 30)
-        rest = await site.letters(idle=30).replay()
+        rest = await DeadLetters(subscription, idle=30).replay()
         assert (rest.done, rest.incomplete) == (30 - first.done, None)
 
 

@@ -2,6 +2,7 @@
 
 import json
 import shlex
+from contextlib import nullcontext
 from datetime import datetime
 
 import psycopg
@@ -13,7 +14,7 @@ from tests.support.waiting import PATIENCE, until
 
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
-from actors import App, Job
+from actors import App, HandlerFailed, Job
 from actors.admin import check
 from links.sql import Inbox, InboxTable, SqlBroker, insert, transaction
 from settlement import DeadLetter
@@ -226,8 +227,8 @@ async def test_a_unique_key_is_free_once_its_row_is_forwarded(shop):
     assert shop.shipped == []
 
 
-@pytest.mark.parametrize(("has_inbox", "status"), [(False, "dead_lettered"), (True, "acked")])
-async def test_a_handler_transaction_needs_an_inbox_on_a_broker(shop, has_inbox, status):
+@pytest.mark.parametrize("has_inbox", [False, True])
+async def test_a_handler_transaction_needs_an_inbox_on_a_broker(shop, has_inbox):
     async def ship(delivery):
         async with transaction(delivery) as connection:
             await connection.execute("SELECT 1")
@@ -240,7 +241,9 @@ async def test_a_handler_transaction_needs_an_inbox_on_a_broker(shop, has_inbox,
     job = names["SHIP_ORDER"]
     app = App(names["rabbitmq"])
     app.handle(job, max_attempts=1)(handler)
-    async with app.open(create=True) as runtime:
-        await app.publish(job, "lamp")
-        await runtime.wait_for(shop.name, within=PATIENCE, **{status: 1})
+    stops = pytest.RaisesGroup(HandlerFailed, flatten_subgroups=True, allow_unwrapped=True)
+    with nullcontext() if has_inbox else stops:
+        async with app.open(create=True) as runtime:
+            await app.publish(job, "lamp")
+            await runtime.wait_for(shop.name, within=PATIENCE, acked=1)
     assert [each for each in await check(app.subscription(job)) if each.level == "error"] == []
