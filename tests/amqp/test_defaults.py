@@ -101,12 +101,13 @@ def refuse(_):
 
 
 @on("4.3-quorum", "4.3-classic", "artemis")
-@pytest.mark.parametrize("max_attempts", [None, 30])
-async def test_the_defaults_start_without_a_warning(place, max_attempts, caplog):
+@pytest.mark.parametrize("max_attempts", [None, 5, 30])
+async def test_the_defaults_warn_only_of_retries_that_are_held_for_long(place, max_attempts, caplog, request):
     policy = Policy(max_attempts=max_attempts, dead_letter=max_attempts and place.dead)
     async with open_runtime(Subscription(AmqpBroker(place.url).queue(place.name), Handler(), policy=policy)):
         pass
-    assert warnings_in(caplog) == []
+    holds_long = max_attempts == 30 and "classic" in request.node.name
+    assert ["held in the worker" in each for each in warnings_in(caplog)] == [True] * holds_long
 
 
 @pytest.mark.servers

@@ -64,9 +64,7 @@ def copy_need(peer: Peer, policy: Policy, delays: Delays, *, default_delays: boo
 
 
 def held_delay_warning(policy: Policy, hold: Hold, *, is_chosen: bool) -> str | None:
-    """Return a warning if a delay that the user has set is too long to be held. `is_chosen` means they set `hold`."""
-    if policy.on_error is None and not policy.failures:
-        return None
+    """Return a warning if the policy's delays are too long to be held. `is_chosen` means that the user set `hold`."""
     longest = longest_delay(policy)
     waits = f"its retries wait up to {longest:g} s"
     if longest > hold.max_delay:
