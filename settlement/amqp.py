@@ -158,12 +158,15 @@ class Facts:
         delays: How `RetryAfter` is implemented. Defaults to `Copies()`, which every broker and mode allows.
         settle: When a delivery is settled. Defaults to `AT_LEAST_ONCE`.
         retry_header: The name of the header in which retry copies count attempts.
+        counts_held: Whether a retry that `Hold` delays is counted with a copy if the broker reports no count, even
+            without a retry limit. A handler or a `Backoff` may depend on the attempt.
     """
 
     address: str | Destination
     delays: Delays = _COPIES
     settle: Settle = AT_LEAST_ONCE
     retry_header: str = RETRY_HEADER
+    counts_held: bool = False
 
     def __attrs_post_init__(self) -> None:
         if self.settle is AT_MOST_ONCE and isinstance(self.delays, Hold | Native):
@@ -285,7 +288,8 @@ def _delayed_retry(
             notice = None
             if delay > max_delay:
                 notice = DelayIgnored(delay, f"the delay exceeds Hold(max_delay={max_delay:g})", max_delay)
-            if not counted or _needs_copy(delivery, policy):
+            would_go_uncounted = facts.counts_held and delivery.redelivery_count is None
+            if not counted or would_go_uncounted or _needs_copy(delivery, policy):
                 return _publish_then_accept(FinalStatus.DELAYED, wait, Publish(copy(), facts.address), notice=notice)
             return Plan(FinalStatus.DELAYED, Modified(), before=(wait,), instead=Modified(), notice=notice)
         case Native():

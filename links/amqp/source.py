@@ -183,7 +183,7 @@ class AmqpSource(Source[bytes]):
             delays = self._set_up_store(delays.queue)
         annotation = delays.annotation if isinstance(delays, Scheduled) else None
         self._copies = CopyPublisher(self._broker, self._address, annotation=annotation)
-        self._facts = Facts(self._copies, delays, self._settle, self._broker.retry_header)
+        self._facts = Facts(self._copies, delays, self._settle, self._broker.retry_header, self._chooses_delays)
         uses_copies = isinstance(delays, Copies | Scheduled | Stored) and not self.at_most_once
         self._facts_if_malformed = attrs.evolve(self._facts, delays=Hold(1)) if uses_copies else None
         """The settings with which `decide` holds a malformed message, or None if its delay needs no special plan."""

@@ -122,6 +122,15 @@ async def test_a_short_queue_is_not_refused():
 # --- delays
 
 
+@on("4.3-quorum", "4.3-classic", "4.2-classic", "artemis")
+async def test_a_delayed_retry_counts_without_a_retry_limit(place):
+    await publish(place)
+    handler = Handler({b"1": [RetryAfter(0.01)] * 2})
+    async with open_runtime(Subscription(AmqpBroker(place.url).queue(place.name), handler)):
+        await handler.has(b"1", b"1", b"1")
+    assert [each.attempt for each in handler.deliveries] == [1, 2, 3]
+
+
 @everywhere
 async def test_a_retry_keeps_its_due_time_and_its_attempt_through_a_shutdown(place):
     handler = Handler({b"1": [RetryAfter(1.5)]})
