@@ -40,7 +40,7 @@ async def nothing(self): return 0
 Outbox.republish = nothing
 """
 NO_DEDUPLICATION = """
-Outbox.tracked = lambda self, handler: handler
+Outbox.tracked = lambda self, handler, consumer: handler
 """
 
 

@@ -1,15 +1,17 @@
 """A consumer that sets as little as it can: `python -m tests.promises.defaults URL NAME KIND JOURNAL TASK...`."""
 
 import sys
+from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
-import pytest
 import trio
 
 from actors import App, Job, Subscription, from_json
 from links.pubsub import PubSubBroker
 from links.sql import SqlBroker, Table
 from settlement import Backoff, Policy, RetryAfter
+from settlement.policy import KEEP
 from tests.promises.application import FAILS, MAX_ATTEMPTS, Journal, Task
 from tests.support.broker_urls import broker_at
 from tests.support.waiting import PATIENCE
@@ -23,11 +25,16 @@ DELAY = 1.0
 """Replaces the default delays. It is long enough for a retry to be waiting when its worker ends."""
 
 
-def shorten_delays(monkeypatch):
-    keep = RetryAfter(DELAY, counted=False)
-    monkeypatch.setattr("settlement.policy.KEEP", keep)
-    monkeypatch.setattr("actors.delivery.outcomes.KEEP", keep)
-    monkeypatch.setattr(Backoff, "__call__", lambda *_arguments: RetryAfter(DELAY))
+@contextmanager
+def short_delays():
+    """Transports know `KEEP` by its identity, so it is changed in place."""
+    delay = KEEP.delay
+    object.__setattr__(KEEP, "delay", DELAY)
+    try:
+        with patch.object(Backoff, "__call__", lambda *_arguments: RetryAfter(DELAY)):
+            yield
+    finally:
+        object.__setattr__(KEEP, "delay", delay)
 
 
 def plain_source(broker, name):
@@ -63,10 +70,10 @@ def consumer(broker, name, kind, journal, *, model=Task, troubled=()):
 
 
 async def main(url, name, kind, path, *troubled):
-    shorten_delays(pytest.MonkeyPatch())
     async with consumer(broker_at(url), name, kind, Journal(Path(path)), troubled=troubled).open():
         await trio.sleep(2 * PATIENCE)  # It is killed long before.
 
 
 if __name__ == "__main__":
-    trio.run(main, *sys.argv[1:])
+    with short_delays():
+        trio.run(main, *sys.argv[1:])

@@ -10,7 +10,7 @@ import trio
 
 from actors import App, HandlerFailed, Job
 from tests.promises.application import FAILS, HEALTHY, Journal, Task
-from tests.promises.defaults import HANGS, JOB, SUBSCRIPTION, WITH_DEAD_LETTERS, consumer, shorten_delays
+from tests.promises.defaults import HANGS, JOB, SUBSCRIPTION, WITH_DEAD_LETTERS, consumer, short_delays
 from tests.promises.test_scenarios import on_every_transport
 from tests.support.programs import ROOT
 from tests.support.waiting import PATIENCE, until
@@ -18,6 +18,12 @@ from tests.support.waiting import PATIENCE, until
 pytestmark = [pytest.mark.servers, pytest.mark.every_case, pytest.mark.slow]
 
 UNDECODABLE = "undecodable"
+
+
+@pytest.fixture(autouse=True)
+def _short_delays():
+    with short_delays():
+        yield
 
 
 class Trouble:
@@ -87,9 +93,8 @@ class Trouble:
 
 @on_every_transport(long=["rabbitmq 4.2 quorum", "rabbitmq 4.2 classic"])
 @pytest.mark.parametrize("kind", [JOB, SUBSCRIPTION, WITH_DEAD_LETTERS])
-async def test_each_confirmed_message_is_handled_or_dead_or_still_with_its_broker(kind, server, tmp_path, monkeypatch):
+async def test_each_confirmed_message_is_handled_or_dead_or_still_with_its_broker(kind, server, tmp_path):
     """A release without the faults then shows what the broker still has."""
-    shorten_delays(monkeypatch)
     journal = Journal(tmp_path / "journal")
     async with server.serving():
         trouble = Trouble(server, kind, journal)
