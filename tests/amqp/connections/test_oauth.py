@@ -61,7 +61,7 @@ async def test_handlers_and_delays_outlast_a_token_although_a_renewal_fails(url,
     async with connected(broker):
         async with broker.management() as management:
             await management.declare(name)
-        async with open_runtime(Subscription(broker.queue(name, delays=Hold(1)), handler, concurrency=2)) as runtime:
+        async with open_runtime(Subscription(broker.queue(name, delays=Hold(2)), handler, concurrency=2)) as runtime:
             for body in (b"delayed", b"slow"):
                 await broker.publisher(name).publish(body)
             await until(lambda: "password function raised ConnectionError" in str(runtime.health().problems))
