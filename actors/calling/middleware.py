@@ -114,7 +114,7 @@ def _results(given: Sequence[object], calls: Sequence[_Call]) -> list[object]:
             for n in candidates:
                 if len(candidates) == 1:
                     found[n] = {key: each for key, each in found[n].items() if each[0].raised is None}
-                found[n][id(item) if isinstance(item, Delivery) else object()] = call, outcome
+                found[n][object() if _delivery_id(item) is None else id(item)] = call, outcome
     for each in found:
         for call, _ in each.values():
             call.raise_again()

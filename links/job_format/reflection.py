@@ -93,7 +93,7 @@ class _PydanticShapes:
                 return Array([inner(each["schema"]) for each in members])
             case {"type": "tuple", "items_schema": members}:
                 shapes = [*map(inner, members)]
-                rest = schema.get("variadic_item_index")
+                rest: int | None = schema.get("variadic_item_index")
                 return Array(shapes) if rest is None else Array(shapes[:rest], shapes[rest])
             case {"items_schema": member}:
                 return Array([], inner(member))

@@ -57,7 +57,7 @@ def restore_unset(value: Any, tree: Any) -> None:
         by_key = _names_by_key(cls)
         if hasattr(value, "__pydantic_fields_set__"):
             value.__pydantic_fields_set__.difference_update(map(by_key.get, unset))
-        parts = parts_of(value) if inside else {}
+        parts: Mapping[Any, Any] = parts_of(value) if inside else {}
         for key, its_tree in inside:
             restore_unset(parts.get(by_key.get(key, key)), its_tree)
 

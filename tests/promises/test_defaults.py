@@ -83,7 +83,9 @@ class Trouble:
             pytest.RaisesGroup(HandlerFailed, flatten_subgroups=True, allow_unwrapped=True) if stops else nullcontext()
         ):
             async with self.consumer(troubled=names).open():
-                await (trio.sleep(PATIENCE) if stops else self.until("failed", names[-1]))
+                await self.until("failed", names[-1])
+                if stops:
+                    await trio.sleep(PATIENCE)  # The failure cancels this.
         await self.server.expire_leases([self.job])
 
     async def dead_letters(self):

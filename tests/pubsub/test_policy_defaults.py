@@ -234,7 +234,10 @@ async def test_a_drain_keeps_waiting_running_and_undecodable_messages(embedded, 
 
     async def handler(delivery):
         await seen(delivery)
-        await (fail(delivery) if delivery.message == 1 else trio.sleep_forever())
+        if delivery.message == 1:
+            await fail(delivery)
+        else:
+            await trio.sleep_forever()
 
     policy = Policy(on_error=Backoff(600))
     subscription = Subscription(broker.subscription("orders"), handler, decode=json.loads, policy=policy, concurrency=3)

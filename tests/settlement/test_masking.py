@@ -7,7 +7,7 @@ import time
 from datetime import UTC, datetime
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
-import httpx
+import httpx  # noqa: ASYNC127 -- the client that the tests lock
 import pytest
 import requests
 import sqlalchemy
