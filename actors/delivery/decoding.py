@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextvars import copy_context
-from types import CoroutineType
+from types import CoroutineType, MappingProxyType
 from typing import Any, Final, NoReturn
 
 from actors.calling.event_loops import name_remedy
@@ -13,7 +13,7 @@ from actors.errors import HandlerCrashed, HandlerFailed
 from actors.subscription import AnySubscription, takes_headers
 from links.abc import Received
 from links.job_format.codec import is_job_decoder
-from settlement.delivery import Delivery, decoded
+from settlement.delivery import NO_HEADERS, Delivery, decoded
 from settlement.fields_header import FIELDS_HEADER, HandlerHeaders
 
 _MAKE_SYNCHRONOUS: Final = "make {} synchronous, and await in the handler instead"
@@ -29,6 +29,9 @@ class Decoder:
         self._decode: Callable[..., Any] | None = subscription.decode
         self._with_headers = takes_headers(self._decode)
         self._is_of_job = is_job_decoder(self._decode)
+        self._latest_headers: object = None
+        """Headers that further deliveries probably share, and that the handler sees as `_as_shown`."""
+        self._as_shown: Mapping[str, bytes] = NO_HEADERS
         self._last_attempt = self._policy.max_attempts or math.inf
 
     def is_suspect(self, delivery: Delivery[Any]) -> bool:
@@ -60,8 +63,12 @@ class Decoder:
             return error
         if type(message) is CoroutineType:
             self.refuse_coroutine(message, "decode", "message", delivery)
-        if self._is_of_job and FIELDS_HEADER in headers:
-            headers = HandlerHeaders(headers)
+        if headers is self._latest_headers:
+            headers = self._as_shown
+        elif self._is_of_job and FIELDS_HEADER in headers:
+            # Other mappings belong to one delivery, and may keep its whole message in memory.
+            self._latest_headers = headers if type(headers) is MappingProxyType else None
+            self._as_shown = headers = HandlerHeaders(headers)
         return decoded(delivery, message, headers)
 
     def refuse_coroutine(self, result: Any, function: str, wanted: str, delivery: Delivery[Any]) -> NoReturn:

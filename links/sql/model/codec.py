@@ -36,8 +36,6 @@ _BODY: Final = attrgetter("delivery.body")
 LARGE: Final = 2**20
 """The size in bytes from which a body takes longer to read than a round trip does, and its copies in memory matter."""
 
-_USUAL_START: Final = f'{{"{FIELDS_HEADER}"'
-"""How the headers column of a job usually begins. The rest of it is mostly the same for all of a job's rows too."""
 _MAX_CACHED: Final = 300
 """The length of the longest headers whose conversion is cached."""
 
@@ -204,17 +202,6 @@ def load_headers(column: object) -> Mapping[str, bytes]:
     NULL, an empty text, JSON `null` and `[]` (PHP's empty map) mean no headers. A header value that is not a string is
     kept as JSON text. Raises `ValueError` if the column holds anything else that is not a JSON object.
     """
-    if type(column) is str and len(column) <= _MAX_CACHED and column.startswith(_USUAL_START):
-        return _load_usual(column)
-    return _load_headers(column)
-
-
-@lru_cache(maxsize=256)
-def _load_usual(column: str) -> Mapping[str, bytes]:
-    return MappingProxyType(_load_headers(column))
-
-
-def _load_headers(column: object) -> Mapping[str, bytes]:
     if isinstance(column, str | bytes):
         column = json.loads(column) if column else None
     if column is None or column == []:
@@ -395,6 +382,9 @@ class RowReader(Generic[R]):
 
     def __init__(self, table: Table[R], source: str, policy: Policy) -> None:
         # A dead-letter table or group gets the whole row. A publisher would get the message without its headers.
+        self._usual_column: object = None
+        """The latest headers column that had only a job's fields header. Most of a job's rows have the same."""
+        self._usual_headers: Mapping[str, bytes] = NO_HEADERS
         self._keeps_unreadable = policy.on_undecodable is None and not isinstance(policy.dead_letter, str)
         self._table = table
         self._source = source
@@ -408,6 +398,15 @@ class RowReader(Generic[R]):
         if name not in payload:  # MySQL and SQLite ignore the case of a column's name
             name = next(each for each in payload if each.lower() == name.lower())
         return {**payload, name: own_headers(payload[name])}
+
+    def _kept_for(self, error: Exception) -> UnreadableHeaders | None:
+        """Return the reason why a row with unreadable headers stays in its table, or None if the policy decides."""
+        if not self._keeps_unreadable:
+            return None
+        return UnreadableHeaders(
+            f"its headers cannot be parsed ({error}); the row stays in the table; set its column "
+            f"{self._table.headers!r} to a JSON object or NULL, or choose Policy(on_undecodable=…)"
+        )
 
     def read(self, row: ClaimedRow, expires: float | None, handle: object = None) -> Received[R]:
         """Build the delivery of a claimed row.
@@ -423,21 +422,20 @@ class RowReader(Generic[R]):
         message: Any = body
         last_failed = 0
 
-        if row.headers is not None:
+        if row.headers == self._usual_column:
+            headers = self._usual_headers
+        elif row.headers is not None:
             try:
                 headers = load_headers(row.headers)
-                if CAUSE_HEADER in headers:
+                if len(headers) == 1 and FIELDS_HEADER in headers:
+                    self._usual_column, self._usual_headers = row.headers, MappingProxyType(headers)
+                elif CAUSE_HEADER in headers:
                     headers = own_headers(headers)
                     payload = self._without_cause(payload)
-                    if cause := retry_failure(row.headers):
-                        last_failed = cause.attempts
+                    last_failed = cause.attempts if (cause := retry_failure(row.headers)) else 0
             except Exception as error:  # noqa: BLE001 -- reported with the delivery
                 unreadable = error
-                if self._keeps_unreadable:
-                    kept = UnreadableHeaders(
-                        f"its headers cannot be parsed ({error}); the row stays in the table; set its column "
-                        f"{self._table.headers!r} to a JSON object or NULL, or choose Policy(on_undecodable=…)"
-                    )
+                kept = self._kept_for(error)
 
         try:
             if type(payload) is bytes:
