@@ -123,7 +123,8 @@ async def test_a_deleted_subscription_ends_the_link(embedded, address, fast_cloc
     shop = Shop(embedded, address, source=SOURCE)
     shop.handle(lambda _: trio.lowlevel.checkpoint())  # noqa: ASYNC105 -- its caller awaits it
     async with shop.app.open(create=True) as runtime:
-        embedded.faults.fail("StreamingPull", "NOT_FOUND")
+        # gRPC can report a stream that is refused while it writes as INTERNAL, so one refusal may go unseen.
+        embedded.faults.fail("StreamingPull", "NOT_FOUND", times=3)
         embedded.end_streams()
         await until(lambda: runtime.statistics()["orders"].restarts)
 
