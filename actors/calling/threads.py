@@ -1,7 +1,7 @@
 """Runs the blocking handlers of one link session in threads, and waits for them when they cannot be cancelled.
 
 `trio.to_thread.run_sync` wakes a thread for each call, and then wakes trio for each result. For a quick handler, that
-costs more than the rest of the delivery. The threads of `HandlerThreads` share one queue, so a thread that holds the
+costs more than the rest of the delivery. The threads of `HandlerThreads` share a `WorkQueue`, so a thread that holds the
 GIL makes one call after another. The request to report their results goes through the same queue, so one report covers
 them all.
 
@@ -30,12 +30,13 @@ import weakref
 from collections.abc import Callable
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
-from queue import Empty, SimpleQueue
+from queue import Empty
 from typing import Any, Final, NoReturn, cast
 
 import trio
 
 from actors.calling.brief_waits import BriefWaits, Handover
+from actors.calling.work_queue import WorkQueue
 from actors.reporting.calls import stop_own_threads
 
 _IDLE_TIMEOUT: Final = 1.0
@@ -113,7 +114,7 @@ class HandlerThreads:
         self._name = name
         self._nursery: trio.Nursery | None = None
         self._token = trio.lowlevel.current_trio_token()
-        self._queue = SimpleQueue[_Call | _Request]()
+        self._queue = WorkQueue[_Call | _Request]()
         self._lock = threading.Lock()
         """Protects `_spare`, `_unreported`, and the `cancelled` and `thread_scope` of each call."""
         self._spare = 0
@@ -213,7 +214,7 @@ class HandlerThreads:
     def _serve_next(self, scope: trio.CancelScope) -> bool:
         """Serve one item of the queue, and return whether this thread goes on."""
         try:
-            item = self._queue.get(timeout=_IDLE_TIMEOUT)
+            item = self._queue.get(_IDLE_TIMEOUT)
         except Empty:
             return not self._take_spare()
         if item is _Request.END:
@@ -234,7 +235,7 @@ class HandlerThreads:
             call.thread_scope = None
             if call.handover is None or not call.handover.offer():
                 if not self._unreported:
-                    self._queue.put(_Request.REPORT)
+                    self._queue.put_before_get(_Request.REPORT)
                 self._unreported.append(call)
             if call.cancelled:
                 return False
