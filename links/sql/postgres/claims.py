@@ -48,7 +48,14 @@ from links.sql.model.session import (
 from links.sql.postgres import moves
 from links.sql.postgres.plans import PlanWatch
 from links.sql.postgres.session import PostgresSession, array, plain_sql, temporary_session
-from links.sql.postgres.statements import AdvisoryStatements, LeaseStatements, PostgresStatements, for_rows, with_limit
+from links.sql.postgres.statements import (
+    AdvisoryStatements,
+    LeaseStatements,
+    PostgresStatements,
+    for_rows,
+    rounded_limit,
+    with_limit,
+)
 from links.sql.postgres.url import PostgresUrl
 from links.sql.schemas.prepared import PreparedQueue
 from settlement.sql import Finish, SettlementAction
@@ -145,12 +152,13 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
             "skip": array(request.excluded()),
             "id": only,
             "last_attempt": request.last_attempt,
+            "wanted": request.limit,
         }
-        claim = with_limit(statements.claim if only is None else statements.claim_one, request.limit)
-        if only is None:
-            claim, parameters = self._plans.dead_rows.apply(claim, parameters, request)
-            claim = statements.skipping(claim, len(request.held) + len(request.skipped))
-        return claim, parameters
+        if only is not None:
+            return with_limit(statements.claim_one, request.limit), parameters
+        claim = with_limit(statements.claim, rounded_limit(request.limit))
+        claim, parameters = self._plans.dead_rows.apply(claim, parameters, request)
+        return statements.skipping(claim, len(request.held) + len(request.skipped)), parameters
 
     async def _claimed(self, session: PostgresSession, claim: Result) -> list[ClaimedRow]:
         """Parse the result of a claim into rows. A row whose lease a trigger has undone gets `until=None`."""

@@ -45,6 +45,8 @@ _ALL_GIVEN: Final = "AS given_rows"
 """The alias that ends the subquery listing a statement's leased rows. `for_rows` adds a LIMIT after it."""
 _ASSUMED_LENGTH: Final = 10
 """How many elements the planner expects in an array that is a parameter."""
+_LIMIT_STEP: Final = 8
+"""The factor between two results of `rounded_limit`."""
 _MAX_AHEAD: Final = 1e11
 """The furthest that a computed time lies in the future, in seconds: about 3,000 years."""
 _MAX_BACK: Final = 3e10
@@ -247,15 +249,30 @@ def with_limit(sql: str, limit: int) -> str:
     return sql.replace("LIMIT %(limit)s", f"LIMIT {limit}")
 
 
+def rounded_limit(wanted: int) -> int:
+    """Return the `limit` for a claim of leases that stops after `wanted` rows.
+
+    Each limit makes a statement of its own, which the server plans six times on each connection. The sizes of a busy
+    queue's claims vary, so with exact limits, planning would be most of the server's work.
+    """
+    limit = _LIMIT_STEP
+    while limit < wanted:
+        limit *= _LIMIT_STEP
+    return limit
+
+
 def for_rows(sql: str, count: int) -> str:
-    """Write the number of leased rows into a statement, if that is small.
+    """Make the planner expect one leased row in a statement, if their `count` is small.
 
     Otherwise a plan for any parameters would look more costly than one for these, and the server would plan anew each
-    time. That takes several times as long as running the statement.
+    time. That takes several times as long as running the statement. The planner takes a limit that is a subquery to
+    leave a tenth of the rows, so all small counts share one statement.
     """
     if count >= _ASSUMED_LENGTH:
         return sql
-    return sql.replace(f"WITH ORDINALITY {_ALL_GIVEN})", f"WITH ORDINALITY {_ALL_GIVEN} LIMIT {count})")
+    return sql.replace(
+        f"WITH ORDINALITY {_ALL_GIVEN})", f"WITH ORDINALITY {_ALL_GIVEN} LIMIT (SELECT {_ASSUMED_LENGTH}))"
+    )
 
 
 def _id_text(row_id: Any) -> str:
@@ -473,7 +490,7 @@ class LeaseStatements(PostgresStatements):
                 self.claim_keyless = self._claim_limited(spec.key_limit, keyless=True)
 
         is_capped = self.attempt is not None
-        self.claim = self._lease_rows(self.next_rows(lock=self.claim_lock), is_capped=is_capped)
+        self.claim = self._lease_rows(self.next_rows(lock=self.claim_lock), is_capped=is_capped, stops_early=True)
         has_id = f"{self.id.ref} = {self.id.bound('id')}"
         self.claim_one = self._lease_rows(self.next_rows(has_id, lock=self.claim_lock), is_capped=is_capped)
         self.lock = f"{self._held('UPDATE')} SELECT n, true FROM held"
@@ -602,23 +619,28 @@ class LeaseStatements(PostgresStatements):
             f"SET {LIMIT_NEXT_AT} = GREATEST(l.{LIMIT_NEXT_AT} + {pace.step!r}, {earliest}) + ({further_steps}))"
         )
 
-    def _lease_rows(self, source: str, *, also: str = "", is_capped: bool = False) -> str:
+    def _lease_rows(self, source: str, *, also: str = "", is_capped: bool = False, stops_early: bool = False) -> str:
         """Lease the rows that `source` locks for `lease` seconds, and return the token and `selected` of each.
 
         `also` follows the statement's own CTEs. With `is_capped`, a row whose next attempt is above the parameter
-        `last_attempt`, which may be NULL, is returned with that attempt and without a lease.
+        `last_attempt`, which may be NULL, is returned with that attempt and without a lease. With `stops_early`, no
+        more rows are read or locked than the parameter `wanted` says.
         """
         table = self.schema.sql
         inner, outer = self._claimed_columns("d", "COALESCE(l.attempt, d.c2)" if is_capped else "l.attempt")
         cap = " WHERE (c2 > %(last_attempt)s::bigint) IS NOT TRUE" if is_capped else ""
+        due = f"SELECT {inner} {source}"
+        if stops_early:
+            due = f"SELECT * FROM ({due}) AS r LIMIT (SELECT %(wanted)s::bigint)"
         return (
-            f"WITH due AS MATERIALIZED (SELECT {inner} {source}), "
+            f"WITH due AS MATERIALIZED ({due}), "
             "numbered AS MATERIALIZED (SELECT row_number() OVER () AS n, * FROM due), "
             f"leased AS (UPDATE {table} j SET {', '.join(filter(None, (self._renew, self.on_lease)))} "
             # The planner cannot know this limit. Knowing of many rows, it would read the whole table to find them.
             f"FROM (SELECT n, c0 FROM numbered{cap} LIMIT (SELECT count(*) FROM due)) d "
             f"WHERE {self.id.ref} = d.c0 RETURNING d.n, {self._new_token} AS token, {self.stored_attempt} AS attempt)"
-            f"{also} SELECT l.token, {outer} FROM numbered d LEFT JOIN leased l USING (n) ORDER BY n"
+            # This has the rows of a LEFT JOIN, but is never a nested loop, however few rows the planner expects.
+            f"{also} SELECT l.token, {outer} FROM numbered d FULL JOIN leased l USING (n) ORDER BY n"
         )
 
     def _held(self, strength: str, condition: str = "") -> str:

@@ -12,7 +12,7 @@ import pytest
 from links.sql import Lease, RowLock, Table
 from links.sql.consuming.claims import ClaimRequest
 from links.sql.postgres.claims import _token_arrays
-from settlement.sql import Delay
+from settlement.sql import Delay, Finish
 from tests.sql.postgres.internals import open_store
 from tests.support.postgres_tables import PostgresTables
 
@@ -85,7 +85,7 @@ async def page_counts(database: str, queue: Table[bytes]) -> dict[str, int]:
                 found[name] = pages(database, getattr(statements, name), {"ids": [row_id], "delay": 1.0})
         else:
             found = {
-                f"claim of {limit}": pages(database, statements.claim, claim | {"limit": limit})
+                f"claim of {limit}": pages(database, statements.claim, claim | {"limit": limit, "wanted": limit})
                 for limit in (1, CLAIM_LIMIT)
             }
             tokens = [row.token for row in await store.claim(session, ClaimRequest(CLAIM_LIMIT))]
@@ -143,3 +143,18 @@ async def test_only_the_first_claim_reads_unvacuumed_rows(
     assert second["claim of 1"] < many / 100, "dead index entries should not cause heap reads"
     vacuum(tables)
     assert_bounded(small, await page_counts(database, queue))
+
+
+async def test_claims_and_settlements_of_all_sizes_share_few_plans_and_lock_only_their_rows(database: str) -> None:
+    queue = table(leased=True, marks=False)
+    tables = create_tables(database, queue)
+    fill(tables, 3 * FEW)
+    vacuum(tables)
+    async with open_store(database, queue, Lease(60.0)) as (store, session):
+        for size in [*range(1, 20), 63, 64] * 2:
+            tokens = [row.token for row in await store.claim(session, ClaimRequest(size))]
+            assert len(tokens) == size
+            await store.settle(session, [Finish()] * size, tokens)
+        prepared = "SELECT count(*) FROM pg_prepared_statements WHERE statement ~ '^WITH (due|held)'"
+        assert (await session.execute(prepared)).value == 4
+        assert (await session.execute("SELECT count(*) FROM jobs WHERE xmax::text <> '0'")).value == 0
