@@ -26,7 +26,7 @@ from links.abc import Link, Received
 from settlement.delivery import unexplained_attempts
 from settlement.extra_slots import MOST_BYTES, PATIENCE, ExtraSlots
 
-_LONGEST_GATHERING: Final = 0.005
+_LONGEST_GATHERING: Final = 0.025
 """The most seconds for which a settlement waits for others to join it."""
 
 

@@ -24,6 +24,8 @@ as the operation allows (`Lane.max_connections`, from 1 to 3), or an operation f
   tables with triggers, use up to four connections. A batch that a settlement leads is not the main one.
 * It and the running batch are both very large settlements (`Lane.overlaps`). These may even be of one table,
   whatever its `max_connections`.
+* It claims a job that has just arrived (`Lane.prompt`), while many other tables are being settled. It would otherwise
+  wait for one large batch, and then be part of another. It takes no settlements along, and may open a third connection.
 
 **What meets a lock waits here, not on a connection.** A statement gives up on another transaction's lock after 50 ms.
 That can take a second on MySQL, in a trigger, and in a dead-letter move. Its operation then waits for that table or row
@@ -270,9 +272,20 @@ class Scheduler[W: Waiting]:
             return True
         if (first := self._first_to_start()) is None:
             return False
+        if len(self.running) <= USUAL_CONNECTIONS and any(self._passes_settlements(each.lane) for each in self.ready):
+            return True
         lane = first.lane
         unshared_settlement = lane.parallel and lane.sharing_key is None
         return self._is_overdue(first) or lane.overlaps or unshared_settlement
+
+    def _count_settlements(self) -> int:
+        """Return how many `Lane.parallel` operations are ready or running."""
+        running = (operation for batch in self.running for operation in batch.operations)
+        return sum(operation.lane.parallel for operation in (*self.ready, *running))
+
+    def _passes_settlements(self, lane: Lane) -> bool:
+        """Return whether an operation neither waits for settlements nor takes any along."""
+        return lane.prompt and self._count_settlements() > _SMALLEST_STAGE
 
     def _is_overdue(self, operation: W) -> bool:
         return self._age - operation.arrival >= STALLED_AGE
@@ -330,6 +343,8 @@ class Scheduler[W: Waiting]:
 
     def _may_run_alongside(self, lane: Lane) -> bool:
         """Return whether an operation need not wait for any running batch. Slow batches are not waited for."""
+        if self._passes_settlements(lane):
+            return not any(lane.table in batch.tables or batch.lane.prompt for batch in self.running if not batch.slow)
         quick = 0
         for batch in self.running:
             if not batch.slow:
@@ -369,9 +384,7 @@ class Scheduler[W: Waiting]:
         """
         if len(self.ready) <= _SMALLEST_STAGE:
             return _SMALLEST_STAGE
-        running = (operation for batch in self.running for operation in batch.operations)
-        settlements = sum(operation.lane.parallel for operation in (*self.ready, *running))
-        return max(math.ceil(settlements / self._stages), _SMALLEST_STAGE)
+        return max(math.ceil(self._count_settlements() / self._stages), _SMALLEST_STAGE)
 
     def _groups_from(self, first: W) -> list[list[W]]:
         """Choose the ready operations for the batch that `first` leads, grouped by the statement that serves them."""
@@ -387,10 +400,12 @@ class Scheduler[W: Waiting]:
 
         groups: dict[Hashable, list[W]] = {}
         sharing_keys: set[Hashable] = set()
-        room_for_settlements = self._most_settlements()
+        room_for_settlements = 0 if self._passes_settlements(first.lane) else self._most_settlements()
 
         def joins(lane: Lane) -> bool:
             if lane.parallel and not room_for_settlements:
+                return False
+            if first.lane.parallel and self._passes_settlements(lane):
                 return False
             if lane.table != first.lane.table and (apart or lane.table in self._apart_until):
                 return False

@@ -363,14 +363,14 @@ class LeaseLink[R](SqlLink[R]):
                 if self._extra is not None:
                     self._extra.claimed(submission.operation)
 
-        merge_keys = self._merge_keys()  # before the new claim clears the reasons to poll
+        # These come before the new claim clears the reasons to poll.
+        merge_keys = self._merge_keys()
+        prompt = self._schedule.woken and not self.has_backlog
         claim = self._new_claim(limit)
         if _ANY_TABLE in merge_keys:
             claim.merged_poll = self._schedule.merged_poll
             claim.merged_poll.join(self._store)
-        lane = self._submissions.lane
-        if merge_keys:
-            lane = lane._replace(merge_keys=merge_keys)
+        lane = self._submissions.lane._replace(merge_keys=merge_keys, prompt=prompt)
         submission = self._submissions.new(claim, lane, on_done)
 
         try:

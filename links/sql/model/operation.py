@@ -20,6 +20,7 @@ class Lane(NamedTuple):
         overlaps: Whether two such operations are worth an extra connection, so that the server works on one while the
             other's result is read.
         parallel: Whether it is worth another connection while other tables are being served.
+        prompt: Whether an idle handler waits for it, which is worth an extra connection beside busy tables.
         may_only_read: Whether it may succeed although its table is locked against writes.
         row: The row whose lock it may have to wait for.
     """
@@ -30,6 +31,7 @@ class Lane(NamedTuple):
     sharing_key: Hashable = None
     overlaps: bool = False
     parallel: bool = False
+    prompt: bool = False
     may_only_read: bool = False
     row: Row | None = None
 

@@ -319,6 +319,30 @@ async def test_transactions_of_several_round_trips_share_each_of_them(autojump_c
     assert (len(server.committed), server.commits, server.round_trips) == (len(TABLES), 2, 3 + 2)
 
 
+@pytest.mark.parametrize(("busy", "connections"), [(2, 2), (10, 3)])
+async def test_a_new_job_is_claimed_in_one_round_trip_beside_many_busy_tables(busy, connections, autojump_clock):
+    server = Server()
+    claims = [Write(TABLES[-1]) for _ in range(10)]
+
+    async def keep_settling(table):
+        while trio.current_time() < 2:
+            settlement = Write(table, "transaction")
+            settlement.lane = settlement.lane._replace(parallel=True, max_connections=1)
+            await settlement.call(executor)
+
+    async with serving(server) as executor, trio.open_nursery() as nursery:
+        for table in TABLES[:busy]:
+            nursery.start_soon(keep_settling, table)
+        for number, claim in enumerate(claims):
+            claim.lane = claim.lane._replace(prompt=True)
+            await claim.call(executor, 1 + number * 0.0503)
+
+    assert len(server.sessions) == connections
+    if busy > 2:  # The first claim has opened the connection.
+        waits = [claim.ended_at - claim.submission.created_at for claim in claims[1:]]
+        assert waits == pytest.approx([ROUND_TRIP] * len(waits))
+
+
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.every_case
 async def test_results_stay_true_when_connections_are_lost(seed, autojump_clock):
