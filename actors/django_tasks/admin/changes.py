@@ -75,20 +75,30 @@ def remove_failed(removal: Removal, tasks: Collection[Summary]) -> Changes:
     """Retry or delete those of the tasks that have failed."""
     failed = [task for task in tasks if task.state == "failed"]
     changes = Changes(unsuitable=len(tasks) - len(failed))
+    found: dict[str, Summary] = {}
 
     async def remove(queue: Queue, dead: DeadLetters) -> None:
-        for task in failed:
-            if task.queue is queue:
-                before = changes.done
-                try:
-                    report = await _make_pass(removal, dead, Filter(ticket=task.ticket, any_origin=True), changes)
-                finally:
-                    if changes.done > before:
-                        changes.changed.append(task)
-                if not (report.matched or report.incomplete):
-                    changes.unsuitable += 1
+        by_ticket = {task.ticket: task for task in failed if task.queue is queue}
+
+        def is_selected(message: DeadMessage) -> bool:
+            if message.ticket not in by_ticket:  # Another task can have taken over the id.
+                return False
+            found[message.ticket] = by_ticket[message.ticket]
+            return True
+
+        # One pass serves them all, because each pass begins by inspecting the tables.
+        select = Filter(ids=[str(task.row) for task in by_ticket.values()], where=is_selected, any_origin=True)
+        report = await _make_pass(removal, dead, select, changes)
+        if not report.incomplete:
+            changes.unsuitable += len(by_ticket) - report.matched
 
     _with_dead_letters(dict.fromkeys(task.queue for task in failed), remove, changes)
+    if changes.done < len(found):  # A report does not say which of them were left.
+        for task in summaries(Queues(), found):
+            if task.state == "failed":
+                del found[task.ticket]
+    if changes.done:
+        changes.changed += found.values()
     return changes
 
 

@@ -31,6 +31,7 @@ class Summary(NamedTuple):
     Attributes:
         ticket: The id of its result.
         queue: Its queue.
+        row: The id of its row.
         state: One of `listing.STATES`, `"cancelling"`, or `"held"` if a worker has taken it but not begun it.
         name: The path of its function.
         call: Its message.
@@ -43,6 +44,7 @@ class Summary(NamedTuple):
 
     ticket: str
     queue: Queue
+    row: int
     state: str
     name: str
     call: Call | None
@@ -73,7 +75,7 @@ def _read(tickets: Collection[str], queue: Queue) -> Iterator[Summary]:
     seconds = dialect.seconds.format
     listed = ", ".join(f"'{each}'" for each in tickets)
     common = (
-        f"ticket, attempt + 0, substr(body, 1, {_LARGEST_BODY}), "
+        f"ticket, id, attempt + 0, substr(body, 1, {_LARGEST_BODY}), "
         f"CASE WHEN length(progress) <= {_LARGEST_RECORD} THEN progress END, length(progress)"
     )
     unfinished = (
@@ -92,7 +94,7 @@ def _read(tickets: Collection[str], queue: Queue) -> Iterator[Summary]:
 
 
 def _summary(queue: Queue, row: Any) -> Summary:
-    ticket, attempt, body, progress, progress_size, state, seconds, headers = row
+    ticket, row_id, attempt, body, progress, progress_size, state, seconds, headers = row
     job = job_of(queue.name)
     call: Call | None = None
     runs = Runs()
@@ -118,6 +120,7 @@ def _summary(queue: Queue, row: Any) -> Summary:
     return Summary(
         ticket=str(ticket),
         queue=queue,
+        row=int(row_id),
         state=state,
         name=name_in(body) if call is None else call.path,
         call=call,

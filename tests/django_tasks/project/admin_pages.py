@@ -25,6 +25,7 @@ from django.test import Client, TransactionTestCase, override_settings
 from django.utils import timezone
 from shop.tasks import echo, fail, succeed_at, wait_for
 
+from actors.admin import DeadLetters
 from actors.django_tasks import make_app
 from actors.django_tasks.admin import StoredTask, changes, listing
 
@@ -264,6 +265,35 @@ class Pages(TransactionTestCase):
         self.act("retry", failed)
         result = changes.remove_failed("retry", [stale])
         assert (result.done, result.unsuitable, result.problems) == (0, 1, [])
+
+    def test_the_selected_tasks_of_a_queue_are_changed_in_one_pass(self):
+        for verb, method in (("delete", "delete"), ("retry", "replay")):
+            spared, *selected = failed_tasks(4)
+            with patch.object(DeadLetters, method, autospec=True, side_effect=getattr(DeadLetters, method)) as passes:
+                [message] = messages_of(self.act(verb, *selected, post="yes"))
+            assert passes.call_count == 1
+            assert message.startswith("3 tasks were")
+            assert self.states()[spared] == "failed"
+            assert LogEntry.objects.filter(object_id__in=selected).count() == 3
+
+    def test_a_task_that_has_taken_over_the_id_of_a_selected_one_is_spared(self):
+        [failed] = failed_tasks(1)
+        stale = self.client.get(LIST).context["cl"].result_list[0].summary
+        other = "0" + "1" * 7 + failed[8:]
+        execute("UPDATE dead_tasks_default SET ticket = %s", other)
+        result = changes.remove_failed("delete", [stale])
+        assert (result.done, result.unsuitable) == (0, 1)
+        assert self.states() == {other: "failed"}
+
+    def test_a_task_whose_retry_is_refused_is_not_logged(self):
+        [refused] = failed_tasks(1)
+        [retried] = failed_tasks(1, priority=5)
+        waiting = echo.enqueue().id
+        execute("CREATE UNIQUE INDEX one_each ON tasks_default (priority)")
+        self.addCleanup(execute, f"DROP INDEX one_each{' ON tasks_default' if connection.vendor == 'mysql' else ''}")
+        assert messages_of(self.act("retry", refused, retried))[0] == "1 task was queued again."
+        assert self.states() == {refused: "failed", retried: "waiting", waiting: "waiting"}
+        assert [each.object_id for each in LogEntry.objects.all()] == [retried]
 
     def test_all_failed_tasks_of_a_queue_are_changed_after_a_confirmation(self):
         ours = failed_tasks(3)
