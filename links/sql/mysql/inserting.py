@@ -4,7 +4,7 @@ A duplicate unique key is detected by its error. INSERT IGNORE would hide other 
 UPDATE would match any unique index.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from datetime import datetime
 from functools import partial
@@ -109,13 +109,19 @@ def _is_unique(table: Table[Any]) -> str:
     return f"{is_exact} AND {_in_unique_index(len(key_columns(table)))}"
 
 
-def _due(table: Table[Any], name: str, due: When, bind: Binding) -> str:
-    """Return an expression for a due time that is right for any column type, time zone and SQL mode."""
+def _due(table: Table[Any], name: str, due: When, bind: Binding, standard: Collection[str] = ()) -> str:
+    """Return an expression for a due time that is right for any column type, time zone and SQL mode.
+
+    It looks at the catalog several times, which takes longer than the INSERT itself, unless the column is among those
+    that are known to have the `standard` type.
+    """
     codec = MysqlTime(f"table {table.name!r}")
     if isinstance(due, datetime):
         utc = f"CAST({bind.value(codec.instant(due).isoformat(' ', 'microseconds'))} AS DATETIME(6))"
     else:
         utc = codec.from_now(bind.value(codec.offset(due)))
+    if name in standard:
+        return f"COALESCE({utc}, 'no time')"
     column = _column(table, name, bind)
     stored = time_format(table, name)
     integers = ""
@@ -277,8 +283,9 @@ class MysqlInserter(Inserter):
         driver = _pymysql_connection(connection)
         if driver is not None and size > limit.size // 4:  # a smaller row fits in any encoding
             row = await self._completed(connection, row)
+            standard = await self._standard_times(connection, row)
             with closing(driver.cursor(Cursor)) as cursor:
-                query = cursor.mogrify(*self.statement(row, "pyformat", _guarded(row)))
+                query = cursor.mogrify(*self.statement(row, "pyformat", _guarded(row), standard))
             limit.check(row.table.name, len(query.encode(driver.encoding, "surrogateescape")))
 
     async def _max_packet(self, connection: Any) -> int:
@@ -303,17 +310,20 @@ class MysqlInserter(Inserter):
         result = await session.execute(schema.insert(rows[0], f"VALUES {values}{end}"), bind.values)
         return result._replace(rowcount=1) if end else result  # the count depends on whether a value has changed
 
-    def statement(self, row: ApplicationRow, style: Style, guarded: str | None = None) -> tuple[str, dict[str, Any]]:
+    def statement(
+        self, row: ApplicationRow, style: Style, guarded: str | None = None, standard: Collection[str] = ()
+    ) -> tuple[str, dict[str, Any]]:
         """Build an INSERT for the application to run.
 
         If `guarded` names a column, its value is wrapped so that the statement fails unless the session is strict.
+        `standard` is a result of `_standard_times`.
         """
         table = row.table
         bind = Binding(style, DDL.quote)
         columns = {bind.name(name): bind.value(value) for name, value in row.columns.items()}
         if guarded is not None:
             columns[bind.name(guarded)] = _IF_STRICT.format(columns[bind.name(guarded)])
-        columns |= {bind.name(name): _due(table, name, when, bind) for name, when in row.times.items()}
+        columns |= {bind.name(name): _due(table, name, when, bind, standard) for name, when in row.times.items()}
         source = f"({', '.join(columns)}) VALUES ({', '.join(columns.values())}){self.on_conflict(row, style)}"
         return f"INSERT INTO {bind.name(*split_name(table.name))} {source}", bind.values
 
@@ -382,15 +392,22 @@ class MysqlInserter(Inserter):
         instants = as_instants(times, await self._now(connection))
         return [each.replace(tzinfo=None).isoformat(" ", "microseconds") for each in instants]
 
+    async def _standard_times(self, connection: Any, row: ApplicationRow) -> list[str]:
+        """Return the columns of a row's `times` that are in a standard table, and still have their standard type."""
+        if not row.times or not has_standard_columns(row.table):
+            return []
+        return [name for name in row.times if await self.holds(connection, row.table, name, _STANDARD_TIME)]
+
     async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow], end: str) -> Result:
         """Insert rows with one statement on the application's connection.
 
-        A query computes their times first, because each time takes several looks at the catalog.
+        A query computes their times first, because each time may take several looks at the catalog.
         """
         first = rows[0]
         bind = Binding("pyformat", DDL.quote)
         times = list[str]()
-        if asked := [_due(first.table, name, when, bind) for name, when in first.times.items()]:
+        standard = await self._standard_times(connection, first)
+        if asked := [_due(first.table, name, when, bind, standard) for name, when in first.times.items()]:
             (found,) = (await self.execute(connection, f"SELECT {', '.join(asked)}", bind.values)).rows
             bind = Binding("pyformat", DDL.quote)
             times = [bind.value(as_text(each)) for each in found]
@@ -404,7 +421,7 @@ class MysqlInserter(Inserter):
         guarded = _guarded(row)
         if guarded is None or row.columns.get(row.table.id) == 0:
             await self._check_modes(connection, [row])
-        return self.statement(row, "pyformat", guarded)
+        return self.statement(row, "pyformat", guarded, await self._standard_times(connection, row))
 
     async def insert(self, connection: pymysql.Connection[Any] | ProxyConnection, row: ApplicationRow) -> Any:
         query = await self._statement_for(connection, row)

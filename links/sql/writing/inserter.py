@@ -750,6 +750,8 @@ class Inserter(ABC):
             return results[-1]
 
         def now(name: str, bind: Binding) -> str:
+            if row.table.tracked is not None:  # Its table is a standard one, so the catalog need not be asked.
+                return self.tickets.clock
             return self.time(row.table, name, 0.0, bind)
 
         sql = self.key_sql(row, self.style)

@@ -13,8 +13,9 @@ import pymysql
 import pytest
 from pymysql.converters import conversions
 
+from actors import Job, TrackedJob
 from links.errors import PublishNotAccepted
-from links.sql import insert
+from links.sql import Table, cancel, insert, insert_many, replace
 from tests.servers.mysql import KINDS
 from tests.support.mysql_fixtures import a_database, connect, own_server, run
 from tests.support.mysql_tables import MysqlTables
@@ -23,6 +24,58 @@ pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
 each_time_type = pytest.mark.parametrize("stamps", [False, True], ids=["DATETIME", "TIMESTAMP"])
 INSTANT = dt.datetime(2031, 5, 6, 7, 8, 9, 125001, dt.UTC)
+
+
+# --- standard tables
+
+
+REMIND = TrackedJob("remind", int, unique_key=True)
+CLOSE = Job("close", int, closing=True)
+WRITES_OF_TIMES = {
+    "delay": lambda connection, _: insert(connection, REMIND, 1, delay=60),
+    "due": lambda connection, _: insert(connection, REMIND, 1, due=INSTANT),
+    "many": lambda connection, _: insert_many(connection, REMIND, [1, 2], delay=60),
+    "closing job": lambda connection, key: insert(connection, CLOSE, 1, after=key),
+    "replace": lambda connection, key: replace(connection, REMIND, key, 1, delay=60),
+    "cancel": lambda connection, key: cancel(connection, REMIND, key),
+}
+
+
+def create_standard_tables(url: str) -> None:
+    for table in (Table.standard("remind", unique_key=True, tracked=True), Table.standard("close", closing=True)):
+        for statement in filter(str.strip, table.ddl("mysql").split(";\n")):
+            run(url, statement)
+
+
+@pytest.mark.parametrize("write", WRITES_OF_TIMES)
+def test_only_the_first_time_in_a_standard_table_needs_the_catalog(
+    write: str, mysql_database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create_standard_tables(mysql_database)
+    queries: list[str] = []
+    with connect(mysql_database, autocommit=False) as connection:
+        WRITES_OF_TIMES[write](connection, "first")
+        query = connection.query
+        monkeypatch.setattr(connection, "query", lambda sql: (queries.append(str(sql)), query(sql))[1])
+        WRITES_OF_TIMES[write](connection, "second")
+    assert queries
+    assert [each for each in queries if "information_schema" in each] == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored"), [("DATETIME(6)", (9, 125001)), ("DATETIME", (10, 0)), ("TIMESTAMP(6)", (9, 125001))]
+)
+def test_a_standard_table_gets_the_right_time_whatever_its_column_has_become(
+    kind: str, stored: tuple[int, int], mysql_database: str
+) -> None:
+    create_standard_tables(mysql_database)
+    run(mysql_database, f"ALTER TABLE remind MODIFY due {kind} NOT NULL")
+    with connect(mysql_database, init_command="SET time_zone = '-03:30'") as connection, connection.cursor() as cursor:
+        insert(connection, REMIND, 1, due=INSTANT)
+        insert_many(connection, REMIND, [2], due=INSTANT)
+        cursor.execute("SET time_zone = '+00:00'")
+        cursor.execute("SELECT due FROM remind")
+        assert cursor.fetchall() == ((dt.datetime(2031, 5, 6, 7, 8, *stored),),) * 2  # noqa: DTZ001 -- as stored
 
 
 # --- time zones
