@@ -45,9 +45,6 @@ from actors.app.signatures import (
     RuntimeOptions,
     TrackedDecorator,
 )
-from actors.app.testing.added import added_in_harness
-from actors.app.testing.harness import AppParts, Harness
-from actors.app.testing.tickets import TicketCalls
 from actors.calling.app_functions import Loop
 from actors.delivery.stored_delay_relay import relay_subscriptions
 from actors.reporting.calls import deliveries_of_caller
@@ -73,7 +70,10 @@ from settlement.statuses import Status, result_of
 from settlement.tickets import Ticket, check_ticket
 lazy from actors.admin import DeadLetters, Jobs, JobSet
 lazy from actors.admin.creating import create_all
+lazy from actors.app.testing.added import added_in_harness
 lazy from actors.app.testing.crash.run import CrashPoint
+lazy from actors.app.testing.harness import AppParts, Harness
+lazy from actors.app.testing.tickets import TicketCalls
 lazy from links.memory import MemoryBroker
 
 type Lifespan[T] = Callable[[], AbstractAsyncContextManager[T, Any]]

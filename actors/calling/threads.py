@@ -1,9 +1,9 @@
 """Runs the blocking handlers of one link session in threads, and waits for them when they cannot be cancelled.
 
 `trio.to_thread.run_sync` wakes a thread for each call, and then wakes trio for each result. For a quick handler, that
-costs more than the rest of the delivery. The threads of `HandlerThreads` share a `WorkQueue`, so a thread that holds the
-GIL makes one call after another. The request to report their results goes through the same queue, so one report covers
-them all.
+costs more than the rest of the delivery. The threads of `HandlerThreads` share a `WorkQueue`, so a thread that holds
+the GIL makes one call after another. The request to report their results goes through the same queue, so one report
+covers them all.
 
 There is a thread for every unfinished call. If a handler blocks, another thread therefore takes whatever is next in the
 queue. That holds for a report too, because the call that asks for it has just freed a thread.

@@ -18,19 +18,19 @@ can relay it to another transport) or record it in an `Outbox`.
 """
 
 from links.sql.broker import SqlBroker
-from links.sql.following import result, status
-from links.sql.inbox.inbox import Inbox
-from links.sql.inserting import cancel, insert, insert_many, insert_statement, replace
-from links.sql.outbox.outbox import OUTBOX_ID, Outbox, OutboxPublisher
-from links.sql.own_tables.inbox import InboxTable
-from links.sql.own_tables.limits import Limits
-from links.sql.own_tables.pauses import Pauses
 from links.sql.publisher import SqlPublisher, forward
 from links.sql.queue import SqlQueue
 from links.sql.tables.table import OutboxTable, Table
 from links.sql.tables.times import NOW
 from links.sql.transaction import SqlConnection, transaction
 from settlement.sql import AdvisoryLock, Lease, RowLock
+lazy from links.sql.following import result, status
+lazy from links.sql.inbox.inbox import Inbox
+lazy from links.sql.inserting import cancel, insert, insert_many, insert_statement, replace
+lazy from links.sql.outbox.outbox import OUTBOX_ID, Outbox, OutboxPublisher
+lazy from links.sql.own_tables.inbox import InboxTable
+lazy from links.sql.own_tables.limits import Limits
+lazy from links.sql.own_tables.pauses import Pauses
 
 __all__ = [
     "NOW",

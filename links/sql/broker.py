@@ -26,33 +26,33 @@ from links.either_loop import on_either_loop
 from links.errors import LinkRefused
 from links.job import Job
 from links.runtime import keep_open
-from links.sql.admin.create import create_records, row_mode_problem
-from links.sql.admin.creations import already_created, creations, own_table_creation, queue_creation
-from links.sql.admin.purge import InboxPurge, Purge
-from links.sql.admin.queue_admin import TableAdmin
 from links.sql.connections.credentials import fetch_password
 from links.sql.connections.shared import Connections
 from links.sql.consuming.polling import AUTOMATIC
 from links.sql.database import Database, DjangoDatabase
 from links.sql.dialect import Dialect
-from links.sql.django.parallel import keep_in_file
 from links.sql.django.while_testing import is_configured, remember_names
 from links.sql.job_or_table import table_and_group
-from links.sql.own_tables.inbox import InboxTable
-from links.sql.own_tables.limits import Limits, SqlLimitStore
-from links.sql.own_tables.pauses import Pauses
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue, options_of, with_lease
-from links.sql.sets.store import set_store
 from links.sql.tables.jobs import choose_table, dead_letter_group
 from links.sql.tables.table import OutboxTable, Table
-from links.sql.testing.queues import TestedTables
 from links.sql.transaction import SqlConnection, check_isolation, own_transaction
 from links.sql.urls import Url, checked_url_text, dialect_for
 from settlement.callables import sync_call_problem
 from settlement.outcomes import Duration, as_seconds, seconds
 from settlement.policy import Policy, positive
 from settlement.sql import ClaimStrategy
+lazy from links.sql.admin.create import create_records, row_mode_problem
+lazy from links.sql.admin.creations import already_created, creations, own_table_creation, queue_creation
+lazy from links.sql.admin.purge import InboxPurge, Purge
+lazy from links.sql.admin.queue_admin import TableAdmin
+lazy from links.sql.django.parallel import keep_in_file
+lazy from links.sql.own_tables.inbox import InboxTable
+lazy from links.sql.own_tables.limits import Limits, SqlLimitStore
+lazy from links.sql.own_tables.pauses import Pauses
+lazy from links.sql.sets.store import set_store
+lazy from links.sql.testing.queues import TestedTables
 
 
 def _reached_by(broker: SqlBroker) -> SqlBroker:

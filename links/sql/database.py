@@ -24,7 +24,6 @@ from links.sql.consuming.outages import wait_until
 from links.sql.consuming.polling import PollSchedule
 from links.sql.consuming.store import QueueStore
 from links.sql.dialect import Dialect
-from links.sql.django.settings import Translation, Untranslatable, translate
 from links.sql.django.while_testing import are_running, check_access
 from links.sql.model.lock_waits import LockWaits
 from links.sql.model.operation import Lane, Operation
@@ -36,6 +35,7 @@ from links.sql.urls import dialect_for
 from links.sql.writing.long_waits import LongWaits
 from links.sql.writing.publish import TableWriter
 from settlement.sql import Lease
+lazy from links.sql.django.settings import Translation, Untranslatable, translate
 
 type _Attached = dict[tuple[str, str | None], tuple[str, PollSchedule]]
 """By table and group, the name and the schedule of the subscription that consumes it."""

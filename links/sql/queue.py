@@ -25,12 +25,9 @@ from links.sql.consuming.polling import AUTOMATIC, PollSchedule
 from links.sql.consuming.salts import can_store_salts, store_salt
 from links.sql.database import Database
 from links.sql.dialect import Dialect, Store
-from links.sql.history import SqlHistory
 from links.sql.leases.link import LeaseLink
 from links.sql.leases.store import LeaseStore
 from links.sql.locks.advisory_locks import AdvisoryStore
-from links.sql.locks.holder import DedicatedHolder, LockHolder, SharedHolder
-from links.sql.locks.link import LockLink
 from links.sql.model.codec import RowReader, load_object
 from links.sql.model.ddl import keys_table, set_listing_of
 from links.sql.model.history import quoted_history
@@ -47,7 +44,6 @@ from links.sql.schemas.validate import (
     regrouping_problem,
     review_foreign_keys,
 )
-from links.sql.sets.store import set_store
 from links.sql.tables.table import Table, check_table, roles_in_sets, split_name, takes_part_in_sets
 from links.sql.writing.row_replay import publishable_row
 from settlement import sql
@@ -57,6 +53,10 @@ from settlement.limits import Limit
 from settlement.outcomes import Ack, Duration, Outcome, as_seconds
 from settlement.plans import Plan, Publish, Step
 from settlement.policy import Policy, positive
+lazy from links.sql.history import SqlHistory
+lazy from links.sql.locks.holder import DedicatedHolder, LockHolder, SharedHolder
+lazy from links.sql.locks.link import LockLink
+lazy from links.sql.sets.store import set_store
 
 
 def options_of(queue: SqlQueue[Any]) -> dict[str, Any]:

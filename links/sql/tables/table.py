@@ -14,10 +14,10 @@ from links.base.extras import DJANGO_PREFERS_PSYCOPG, missing_extra
 from links.base.tickets import new_ticket_id
 from links.sql.tables.ids import new_text_id
 from links.sql.tables.roles import QUEUE_ROLES, TRACKING_ROLES
-from links.sql.tables.sqlalchemy import DIALECTS, declare
 from links.sql.tables.times import NOW, TimeFormat, parse_format
 from settlement.sets import SetRoles
 from settlement.tickets import Tracked
+lazy from links.sql.tables.sqlalchemy import DIALECTS, declare
 
 _STANDARD_COLUMNS: Final = {
     "id": "id",
