@@ -145,7 +145,7 @@ class Validator:
 
     def _refuse(self, problems: Iterable[str | None]) -> None:
         """Raise one `LinkRefused` that lists all the problems, if there are any."""
-        if text := "\nalso: ".join(filter(None, problems)):
+        if text := ". Also: ".join(filter(None, problems)):
             raise LinkRefused(f"{self._subject}: {text}")
 
     async def describe(self, name: str, columns: Iterable[str] = (), remedy: str = CREATE_TABLE) -> TableSchema[Column]:
