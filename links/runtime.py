@@ -76,6 +76,11 @@ def own_sets() -> Collection[str]:
     return FIND_OWN_SETS.get()()
 
 
+def refuse_abandoned_caller() -> None:
+    """Raise `PublishNotAccepted` in a thread or a task that has outlived the cancelled asyncio handler of a member."""
+    own_sets()
+
+
 class Resource(Hashable, Protocol):
     """A table that a handler needs, such as an inbox. Start-up opens its broker and checks it."""
 

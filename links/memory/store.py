@@ -37,7 +37,7 @@ from links.memory.membership import DEAD, Membership
 from links.memory.message import HoldingLink, MemoryMessage
 from links.memory.tickets import Tickets
 from links.memory.turns import Turns
-from links.runtime import own_sets
+from links.runtime import refuse_abandoned_caller
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message
 from settlement.ledger import FinalStatus
@@ -202,7 +202,7 @@ class MemoryStore:
         """Append a message, which closes the set `after` if given. Raise `PublishNotAccepted` if it is invalid."""
         headers = _validated_headers(outgoing)
         if outgoing.member_of is not None or after is not None:
-            own_sets()  # It refuses a thread that has outlived its cancelled handler.
+            refuse_abandoned_caller()
         broker = self.broker
         broker.published += 1
         number = broker.published
