@@ -79,7 +79,7 @@ RATIOS: Final = {
     "postgres-single-100-pgqueuer": 1.2,
     "postgres-latency-(pgqueuer|failures|failures-one-connection)": 2,
     "postgres-inbox": 0.7,
-    "postgres-transaction": 1,
+    "postgres-transaction(-app)?": 1,
     "postgres-(inbox|transaction)-batch": 4,
     "postgres-schedules": 0.2,
     "postgres-burst": 0.8,

@@ -2,11 +2,13 @@
 
 from collections.abc import Iterator, Sequence
 from functools import partial
+from typing import Any
 
 import psycopg
 import trio
 
-from benchmarks.drive import drive, drive_batches
+from actors import App, Job
+from benchmarks.drive import drive, drive_batches, until_finished
 from benchmarks.postgres.peers import NOTES, pgqueuer_writing
 from benchmarks.postgres.rounds import TABLE, check, fill, leased, postgresql
 from benchmarks.rounds import BODY, WORKERS, Comparison, Peer
@@ -21,11 +23,12 @@ RECORD = b"INSERT INTO seen (consumer, message_id) VALUES (%s, %s) ON CONFLICT D
 NOTE = b"INSERT INTO notes VALUES (%s)"
 BATCH_NOTES = b"INSERT INTO notes SELECT unnest(%b::bytea[])"
 SIZE, AT_ONCE = 100, 2
+TAKE_NOTE = Job("take_note", str)
 
 
 def _create(url: str) -> None:
     with psycopg.connect(url, autocommit=True) as connection:
-        connection.execute(f"DROP TABLE IF EXISTS seen, notes; {NOTES}; {SEEN.ddl('postgresql')}".encode())
+        connection.execute(f"DROP TABLE IF EXISTS seen, notes, take_note, dead_take_note; {NOTES}; {SEEN.ddl('postgresql')}".encode())
 
 
 def _check_notes(url: str, count: int) -> None:
@@ -33,7 +36,7 @@ def _check_notes(url: str, count: int) -> None:
         assert connection.execute(b"SELECT count(*) FROM notes").fetchone() == (count,)
 
 
-async def write(delivery: Delivery[bytes]) -> Outcome:
+async def write(delivery: Delivery[Any]) -> Outcome:
     """Insert the body."""
     async with transaction(delivery) as connection:
         await connection.execute(NOTE, [delivery.body])
@@ -101,6 +104,26 @@ def leased_rows(url: str, count: int, *, batches: bool = False) -> Timing:
     return stopwatch.timing(count)
 
 
+def in_app(url: str, count: int) -> Timing:
+    """Do the same for the job of an `App`, whose only option is its concurrency."""
+    _create(url)
+    app = App(SqlBroker(url))
+    app.handle(TAKE_NOTE, concurrency=WORKERS)(write)
+    stopwatch = Stopwatch()
+
+    async def main() -> None:
+        async with app.open(consume=False, create=True):
+            await app.publish_many(TAKE_NOTE, [BODY.decode()] * count)
+        async with app.open() as runtime:
+            stopwatch()
+            await until_finished(runtime, TAKE_NOTE.name, count)
+            stopwatch()
+
+    trio.run(main)
+    _check_notes(url, count)
+    return stopwatch.timing(count)
+
+
 def comparisons(*, quick: bool) -> Iterator[Comparison]:
     count, rounds = (2_500, 3) if quick else (10_000, 7)
     with postgresql() as (url, versions):
@@ -116,3 +139,5 @@ def comparisons(*, quick: bool) -> Iterator[Comparison]:
             Peer("postgres-transaction-unlimited", "pgqueuer, no limit", partial(peer, 10)),  # its default batch
         ]
         yield Comparison(partial(leased_rows, url, count), peers, rounds, budget=40.0, versions=versions)
+        peers = [Peer("postgres-transaction-app", "pgqueuer, 8 jobs at a time", partial(peer, WORKERS, WORKERS))]
+        yield Comparison(partial(in_app, url, count), peers, rounds, budget=40.0, versions=versions)
