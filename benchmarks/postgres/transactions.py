@@ -28,7 +28,9 @@ TAKE_NOTE = Job("take_note", str)
 
 def _create(url: str) -> None:
     with psycopg.connect(url, autocommit=True) as connection:
-        connection.execute(f"DROP TABLE IF EXISTS seen, notes, take_note, dead_take_note; {NOTES}; {SEEN.ddl('postgresql')}".encode())
+        connection.execute(
+            f"DROP TABLE IF EXISTS seen, notes, take_note, dead_take_note; {NOTES}; {SEEN.ddl('postgresql')}".encode()
+        )
 
 
 def _check_notes(url: str, count: int) -> None:
