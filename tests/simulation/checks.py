@@ -144,6 +144,12 @@ def was_hit(world: World, visit: Visit) -> bool:
     return was_broken(world, visit) or any(long)
 
 
+def visits_not_cancelled(world: World) -> list[Visit]:
+    """Return the deliveries of all messages but those whose tickets were cancelled, which need no further attempts."""
+    cancelled = () if world.tickets is None else world.tickets.cancelled
+    return [visit for message in world.messages.values() if message not in cancelled for visit in message.visits]
+
+
 # --- Nothing lost
 
 
@@ -490,8 +496,7 @@ def lost_its_batch(world: World, visit: Visit) -> bool:
 @check("end")
 def only_failures_use_up_attempts(world: World) -> None:
     """Only a failure or a fault counts an attempt. A drain that cancels a handler gives it back."""
-    cancelled = () if world.tickets is None else world.tickets.cancelled  # These need no further attempts.
-    for visit in (visit for message in world.messages.values() if message not in cancelled for visit in message.visits):
+    for visit in visits_not_cancelled(world):
         if isinstance(visit.end, Returned) and visit.end.counted and not was_hit(world, visit):
             failed = visit.result not in (None, "ack", "drop", "skipped", "postponed")
             assert failed or lost_its_batch(world, visit), f"{visit} was counted at {visit.ended:g} s: {visit.end.why}"
@@ -505,7 +510,7 @@ def was_settled_unless_drained(visit: Visit) -> bool:
 @check("end")
 def a_short_outage_costs_nothing(world: World) -> None:
     """A fault that is shorter than the lease's margin repeats no job and uses no attempt."""
-    for visit in (visit for message in world.messages.values() for visit in message.visits):
+    for visit in visits_not_cancelled(world):
         if outages_of(world, visit) and not was_hit(world, visit) and not lost_its_batch(world, visit):
             assert not visit.superseded, f"{visit} lost its lease in a short outage"
             if visit.result in (None, "ack", "drop"):
@@ -521,12 +526,14 @@ def has_a_rival(world: World, visit: Visit) -> bool:
 @check("end")
 def a_long_outage_costs_only_what_others_take(world: World) -> None:
     """If no other consumer takes its message, a finished outcome is settled, and a cancelled handler is not counted."""
+    needs_attempts = {*visits_not_cancelled(world)}
     for visit in (visit for message in world.messages.values() for visit in message.visits):
         if outages_of(world, visit) and not was_broken(world, visit) and isinstance(visit.end, Returned):
             taken = visit.end.why == "lease expired" and has_a_rival(world, visit)
             if not taken and visit.ended < visit.consumer.worker.drained:
                 assert visit.result not in ("ack", "drop"), f"the outcome of {visit} was dropped: {visit.end.why}"
-                assert visit.result or not visit.end.counted, f"{visit} was counted: {visit.end.why}"
+                was_charged = visit.end.counted and visit in needs_attempts
+                assert visit.result or not was_charged, f"{visit} was counted: {visit.end.why}"
 
 
 @check("end")

@@ -14,13 +14,15 @@ class _NoRoom(Exception):
 
 
 def take_extra_slots(link: MemoryLink) -> None:
-    settle, claim, receive = link.settle, link._claim, link.receive
+    settle, claim = link.settle, link._claim
 
     async def settle_remotely(settlements: Any) -> Any:
         await trio.sleep(ROUND_TRIP)
         return await settle(settlements)
 
     def use_extra_slots(owner: Any) -> None:
+        receive = link.receive  # By now it includes the route that an outage cuts.
+
         def claim_for_free_slots(limit: int) -> Any:
             if owner.free <= 0:
                 raise _NoRoom
