@@ -449,6 +449,15 @@ class Link[R](ABC):
         """
         return None
 
+    async def until_used(self) -> None:
+        """For the runtime: wait for as long as `receive` would certainly neither return nor fail.
+
+        The runtime starts the tasks of its first session afterwards. By default this returns at once.
+
+        Cancellation:
+            Has no effect.
+        """
+
     async def heartbeat(self, held: Sequence[Received[R]]) -> Sequence[Received[R]]:
         """For the runtime: return those of these deliveries that have been cancelled, so that their work is to stop.
 

@@ -134,6 +134,8 @@ class LinkActor:
         self._end_when_finished: SessionEnd | None = None
         """Why the session is to end once its started deliveries are settled, or None if it is to go on."""
         self._end_requested = trio.Event()
+        self._unused = trio.CancelScope()
+        """The scope in which a first session waits for `Link.until_used`."""
         self._workers_ended = trio.Event()
         """Set when the last worker has ended, unless a drain is the reason."""
 
@@ -188,6 +190,8 @@ class LinkActor:
         if decision.end_when_finished is not self._end_when_finished:
             self._end_when_finished = decision.end_when_finished
             self._end_requested.set()
+        if decision.end_now is not None or decision.end_when_finished is not None:
+            self._unused.cancel()
 
     # --- the session
 
@@ -216,11 +220,11 @@ class LinkActor:
                 try:
                     async with trio.open_nursery() as nursery:
                         self._start(nursery, "link watcher", self._reporting_failure, link.until_broken)
-                        await gate.wait()
-                        if self._end_when_finished is None:
-                            await self._consume(reader, progressed)
-                        else:
+                        is_needed = await self._until_needed(link, gate)
+                        if self._end_when_finished is not None:
                             self._end(self._end_when_finished)
+                        elif is_needed:
+                            await self._consume(reader, progressed)
                         nursery.cancel_scope.cancel()
                 finally:
                     self._session.in_flight.close()
@@ -231,6 +235,18 @@ class LinkActor:
             self._pool.forget_workers()
             self._pre_settlement = None  # It would keep this session in a reference cycle.
         return self._intake.end or SessionEnd.ISOLATED
+
+    async def _until_needed(self, link: Link[Any], gate: trio.Event) -> bool:
+        """Wait for `gate`, and at start-up until the link is used. Return False if the session is stopped meanwhile.
+
+        A test of an app uses few of its jobs, and starting the tasks of all the others would be most of its cost.
+        """
+        is_starting = not gate.is_set()
+        await gate.wait()
+        if is_starting and not self._services.admission.applies:
+            with self._unused:
+                await link.until_used()
+        return not self._unused.cancelled_caught or self._intake.end is None
 
     def _link_degraded(self, link: Link[Any], operation: str, reason: str | None) -> None:
         self._services.recorder.link_degraded(link, operation, reason)

@@ -416,6 +416,7 @@ class MemoryBroker(StoringBroker):
 
     def queues_for_test(self) -> TestedStores:
         """For the runtime: return a new view of the queues for `App.testing`."""
+        self.is_tested = True
         self._faulty_names.clear()
         return TestedStores(self, self._used_names, self._faulty_names)
 

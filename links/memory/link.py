@@ -86,6 +86,12 @@ class MemoryLink(Link[bytes]):
         self.store.process_due()
         return self._has_ready()
 
+    async def until_used(self) -> None:
+        """In an app's test, wait until something happens to an empty queue. Cancellation: no effect."""
+        store = self.store
+        if store.broker.is_tested and store.is_empty and not store.faults.broken_calls:
+            await store.changed.park()
+
     def stop(self) -> None:
         """Stop delivering messages. A pending `receive` keeps waiting until it is cancelled."""
         self.stopped = True

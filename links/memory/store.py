@@ -85,6 +85,8 @@ class StoringBroker(Broker):
         self.retry_header = retry_header
         self.fault_rng = rng
         self.log: list[Entry] | None = [] if log else None
+        self.is_tested = False
+        """For the runtime: whether `App.testing` uses the broker."""
         self.published = 0
         """The total number of messages stored so far."""
         self.ids = defaultdict[str, Iterator[int]](partial(itertools.count, 1))

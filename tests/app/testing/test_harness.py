@@ -718,3 +718,33 @@ async def test_a_mock_clock_works_in_memory(broker, autojump_clock):
         await test.finished()
     assert batches == [[1]]
     assert test.waiting(SECOND) == [1]
+
+
+def names_of_tasks(task):
+    children = (child for nursery in task.child_nurseries for child in nursery.child_tasks)
+    return [task.name, *(name for child in children for name in names_of_tasks(child))]
+
+
+async def test_a_job_gets_its_workers_at_its_first_message_and_can_be_paused_before():
+    app = App(SqlBroker("sqlite:///never_opened.db"))
+    used, paused, unused = (Job(name, int) for name in ("used", "paused", "unused"))
+    handled = []
+
+    async def handle(delivery):
+        handled.append(delivery.message)
+
+    for job in (used, paused, unused):
+        app.handle(job)(handle)
+
+    async with app.testing() as test:
+        await app.publish(used, 1)
+        await test.finished()
+        workers = [name for name in names_of_tasks(trio.lowlevel.current_root_task()) if name.endswith(": worker")]
+        assert workers == ["used: worker"]
+
+        test.runtime.pause("paused")
+        await test.runtime.wait_until(lambda: test.runtime.statistics()["paused"].state == "paused")
+        await app.publish(paused, 2)
+        test.runtime.resume("paused")
+        await test.finished()
+        assert handled == [1, 2]
