@@ -205,7 +205,8 @@ async def test_a_message_that_misses_its_turn_keeps_its_place_and_needs_no_poll(
     await publish(site, *texts)
     await add_keys_that_wait(site, 10)
     missed = MissedTurns(monkeypatch, LeaseLink)
-    worker = Worker(site, ONE, poll_interval=NEVER, outcome=missed.handle)
+    # Another handler's claim could overlap the release, skip that row as still held, and so overtake it.
+    worker = Worker(site, ONE, poll_interval=NEVER, outcome=missed.handle, concurrency=1)
 
     async with worker.app.open():
         await until(lambda: len(worker.started) == len(texts))
