@@ -7,13 +7,11 @@ under the given host. The garbage collector is off, so that a reference cycle ke
 import asyncio
 import functools
 import gc
-import multiprocessing
 import os
 import signal
 import sys
 import time
 import weakref
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -25,6 +23,7 @@ from links.sql import SqlBroker
 from settlement import Breaker, DeadLetter, RetryAfter
 
 POLL = 0.05
+INTERRUPTED = 130
 RAISED = {
     "error": lambda: KeyError("missing"),
     "group": lambda: ExceptionGroup("tasks", [KeyError("missing"), ValueError("wrong")]),
@@ -73,16 +72,24 @@ def end(ending):
 
 
 def use_a_child(ending):
-    """The child signals itself. Only a child with the default actions is ended by that."""
-    context = multiprocessing.get_context("fork")
-    if ending == "interrupted pool":
-        with ProcessPoolExecutor(1, mp_context=context) as pool:
-            return pool.submit(signal.raise_signal, signal.SIGINT).exception()
+    """Fork a child that signals itself, and return the error to raise. Only a child with the default actions ends so.
+
+    The child does nothing else. The worker of a process pool would import modules and take locks, and so hang if
+    another thread held one of them at the fork.
+    """
+    number = signal.SIGINT if ending == "interrupted child" else signal.SIGTERM
     child = os.fork()
     if child == 0:
-        signal.raise_signal(signal.SIGTERM)
+        try:
+            signal.raise_signal(number)
+        except KeyboardInterrupt:
+            os._exit(INTERRUPTED)
         os._exit(0)
-    return None if os.WIFSIGNALED(os.waitpid(child, 0)[1]) else AssertionError("the child ignored SIGTERM")
+    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    if number == signal.SIGINT:
+        # A process pool passes its child's interrupt on in this way. Any other exit would show as a success.
+        return KeyboardInterrupt() if code == INTERRUPTED else None
+    return None if code == -number else AssertionError("the child ignored SIGTERM")
 
 
 def until_cancelled():
@@ -99,7 +106,7 @@ def blocking(delivery):
     if ending.startswith("late "):
         with suppress(trio.Cancelled):  # This is how the thread learns that the grace period is over.
             until_cancelled()
-    if ending in ("interrupted pool", "terminated child"):
+    if ending in ("interrupted child", "terminated child"):
         if error := use_a_child(ending):
             raise error
         return None
@@ -121,7 +128,7 @@ async def asynchronous(delivery):
     if ending.startswith("late "):
         with suppress(anyio.get_cancelled_exc_class()):
             await anyio.sleep_forever()
-    if ending in ("interrupted pool", "terminated child"):
+    if ending in ("interrupted child", "terminated child"):
         if error := await anyio.to_thread.run_sync(use_a_child, ending):
             raise error
         return None

@@ -59,7 +59,7 @@ ENDINGS = {
     "CancelledError": (FAILED, FAILED),
     "exit in a group": (FAILED, FAILED),
     "exit in a task": (FAILED, None),
-    "interrupted pool": (FAILED, FAILED),
+    "interrupted child": (FAILED, FAILED),
     "terminated child": (ACKED, ACKED),
     "result": (DEAD_AT_ONCE, DEAD_AT_ONCE),
     "list": (DEAD_AT_ONCE, DEAD_AT_ONCE),
@@ -79,9 +79,9 @@ RUN = ["actors.cli", "run", f"{PROGRAM}:make_app"]
 HOSTS = {
     "run on trio": ("trio", RUN, []),
     "run on asyncio": ("asyncio", RUN, []),
-    "open under trio": ("trio", [PROGRAM, "trio"], ["interrupted pool"]),
-    "open under asyncio": ("asyncio", [PROGRAM, "asyncio"], ["interrupted pool", "exit in a task"]),
-    "open under anyio": ("asyncio", [PROGRAM, "anyio"], ["interrupted pool", "exit in a task"]),
+    "open under trio": ("trio", [PROGRAM, "trio"], ["interrupted child"]),
+    "open under asyncio": ("asyncio", [PROGRAM, "asyncio"], ["interrupted child", "exit in a task"]),
+    "open under anyio": ("asyncio", [PROGRAM, "anyio"], ["interrupted child", "exit in a task"]),
 }
 PHASE_LIMIT = 300
 """The seconds for all cases of one phase together, which can take longer than any single wait."""
