@@ -7,10 +7,10 @@ A message's columns are derived from the `Table` definition alone.
 # mypy: disable-error-code="overload-overlap"
 # pyright: reportOverlappingOverload=false
 
-import inspect
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import datetime
 from functools import partial
+from types import CoroutineType
 from typing import Any, Literal, NamedTuple, TypedDict, Unpack, overload
 
 import attrs
@@ -90,17 +90,17 @@ def application_row(
 
     columns = {} if action is KeyAction.CANCEL else _message(table, body)
     stored = headers_to_store(table, checked_headers(headers, key, priority))
-    by_role = {
-        "group": group,
-        "headers": dump_headers(stored) if stored else None,
-        "partition_key": key,
-        "priority": None if priority is None else int(priority),
-        "unique_key": unique_key,
-        "member_of": member_of,
-        "retry_after": when,
-        "id": row_id,
-    }
-    for role, value in by_role.items():
+    by_role = (
+        ("group", group),
+        ("headers", dump_headers(stored) if stored else None),
+        ("partition_key", key),
+        ("priority", None if priority is None else int(priority)),
+        ("unique_key", unique_key),
+        ("member_of", member_of),
+        ("retry_after", when),
+        ("id", row_id),
+    )
+    for role, value in by_role:
         if value is None:
             continue
         column = table.id if role == "id" else column_for(table, role)
@@ -262,6 +262,8 @@ class _Destination(NamedTuple):
         self, member_of: object = None, after: object = None, when: object = None, unique_key: object = None
     ) -> None:
         """Raise `ValueError` if a call's options do not fit the part that the table takes in job sets."""
+        if member_of is None and after is None and not self.table.closing:
+            return
         roles = roles_in_sets(self.table)
         check_publish(
             self.name, roles, member_of=member_of, after=after, is_delayed=when is not None, unique_key=unique_key
@@ -274,7 +276,9 @@ class _Destination(NamedTuple):
         return Notify.ALWAYS if notify else Notify.NEVER
 
 
-def _destination(to: Table[Any] | Job[Any], group: str | None, **used: bool) -> _Destination:
+def _destination(
+    to: Table[Any] | Job[Any], group: str | None, *, unique_key: bool, priority: bool = False
+) -> _Destination:
     """Find the table of a job, and check that the job has the options that a call uses."""
     table, group = table_and_group(to, group)
     if not isinstance(to, Job):
@@ -282,8 +286,9 @@ def _destination(to: Table[Any] | Job[Any], group: str | None, **used: bool) -> 
         return _Destination(table, group)
     check_not_in_memory(to)
     # For a table of the job's own, it is the table that lacks a column. `check_sets` has a closing job's errors.
-    if to.source is None and "table" not in to.options and not (table.closing and used.get("unique_key")):
-        for option, is_used in used.items():
+    is_standard = to.source is None and "table" not in to.options
+    if (unique_key or priority) and is_standard and not (table.closing and unique_key):
+        for option, is_used in (("unique_key", unique_key), ("priority", priority)):
             if is_used and option not in to.options:
                 raise ValueError(
                     f"job {to.name!r} has no {option}, so nothing was written; declare it with Job(…, {option}=True), "
@@ -294,7 +299,7 @@ def _destination(to: Table[Any] | Job[Any], group: str | None, **used: bool) -> 
 
 def _named(result: Any, function: str) -> Any:
     """Make Python's warning about a missing `await` name the function that the application has called."""
-    if inspect.iscoroutine(result):
+    if isinstance(result, CoroutineType):
         result.__qualname__ = f"links.sql.{function}"
     return result
 

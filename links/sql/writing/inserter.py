@@ -63,7 +63,7 @@ class FromNow(NamedTuple):
     offset: Any
 
 
-class Notify(enum.Enum):
+class Notify(enum.StrEnum):
     """Whether the application's transaction announces a row.
 
     Attributes:
@@ -154,7 +154,8 @@ class ApplicationRow(NamedTuple):
         has_times = self.due is not None or self.stamped
         if type(body) is not bytes or has_times or self.keyed or self.has_chosen_id or table.defaults:
             return None
-        kind_of_body = (self.text is None, looks_numeric(body))  # These decide whether it is sent as text.
+        is_text = body.isascii() or self.text is not None
+        kind_of_body = (is_text, looks_numeric(body))  # These decide whether it is sent as text.
         return ref(table), self.returning, self.notify, columns.get(table.group or ""), kind_of_body, *columns
 
     def result(self, inserted: Any) -> Any:
