@@ -11,10 +11,10 @@ from typing import Final
 
 MOST: Final = 63
 """The most extra slots. With one handler, a crash therefore repeats at most 64 jobs."""
-MOST_BYTES: Final = 768 * 2**10
+MOST_BYTES: Final = 1536 * 2**10
 """The most bytes that the bodies in the extra slots may have together.
 
-A worker's memory grows by up to five times as much, because the driver and the decoder make copies.
+A worker's memory grows by about twice as much, because the driver and the decoder make copies.
 """
 PATIENCE: Final = 0.1
 """The seconds between two looks for a job that is still waiting to start. So none waits for more than twice as long."""
