@@ -142,10 +142,10 @@ class RunningSubscription:
                     has_received_since=self._has_received_since,
                 )
                 self._stragglers.nursery = nursery
+                self._timer.nursery = nursery
                 PROBLEMS.set(problems)  # for this task and its handlers
                 if any(self.source.set_roles):
                     FIND_OWN_SETS.set(sets_of_current_call)
-                nursery.start_soon(self._timer.run, name=f"{self.subscription.name}: delay timer")
                 try:
                     with self._loop_scope:
                         breaker = in_background(self._breaker.run) if self._breaker else nullcontext()
@@ -455,18 +455,26 @@ class RunningSubscription:
         return self._timer.waiting > 0 or self.keeps_leases or (self._session is not None and self._session.publishing)
 
     @property
+    def in_flight(self) -> int:
+        """The number of deliveries that have no final status yet."""
+        session = self._session  # read once, because other threads take snapshots too
+        return 0 if session is None else session.count()
+
+    @property
+    def is_in_handler(self) -> bool:
+        """Whether a call of the handler is running."""
+        return bool(self._busy_callers())
+
+    @property
     def ledger(self) -> Ledger:
         """A snapshot of the ledger."""
-        session = self._session  # read once, because other threads take snapshots too
-        in_flight = 0 if session is None else session.count()
-        return self.recorder.ledger.snapshot(in_flight=in_flight, waiting=self._timer.waiting)
+        return self.recorder.ledger.snapshot(in_flight=self.in_flight, waiting=self._timer.waiting)
 
     @property
     def statistics(self) -> Statistics:
         """A snapshot of the subscription's state."""
         cause = self._cause
-        session = self._session
-        in_flight = 0 if session is None else session.count()
+        in_flight = self.in_flight
         oldest_start = min((caller.since for caller in self._busy_callers()), default=None)
         oldest_handler = None if oldest_start is None else max(self._now() - oldest_start, 0.0)
         return Statistics(

@@ -450,7 +450,7 @@ class Link[R](ABC):
         return None
 
     async def until_used(self) -> None:
-        """For the runtime: wait for as long as `receive` would certainly neither return nor fail.
+        """For the runtime: wait while the link certainly works, and `receive` would neither return nor fail.
 
         The runtime starts the tasks of its first session afterwards. By default this returns at once.
 

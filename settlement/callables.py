@@ -18,7 +18,7 @@ def argument_problem(function: Callable[..., object], *arguments: str) -> str | 
 
     A decorator may supply arguments, so a wrapper is not judged by the signature of the function that it wraps.
     """
-    if _takes_exactly(function, len(arguments)):
+    if _plainly_takes(function, len(arguments)):
         return None
     target = _without_partials(function)
     if not isinstance(target, type) and hasattr(target, "__signature__"):
@@ -69,8 +69,8 @@ def wants_headers(decode: Callable[..., object]) -> bool:
     return False
 
 
-def _takes_exactly(function: Callable[..., object], count: int) -> bool:
-    """Return whether `function` is written in Python, with `count` positional parameters and no keyword-only one.
+def _plainly_takes(function: Callable[..., object], count: int) -> bool:
+    """Return whether `function` is written in Python, takes `count` positional arguments, and has no keyword-only one.
 
     Most functions are. Building a signature for each would noticeably delay the start of an app with many jobs.
     """
@@ -81,7 +81,10 @@ def _takes_exactly(function: Callable[..., object], count: int) -> bool:
         count += 1
     if not isinstance(function, FunctionType):
         return False
-    return function.__code__.co_argcount == count and not function.__code__.co_kwonlyargcount
+    code = function.__code__
+    has_enough = count >= code.co_argcount - len(function.__defaults__ or ())
+    has_room = count <= code.co_argcount or bool(code.co_flags & inspect.CO_VARARGS)
+    return has_enough and has_room and not code.co_kwonlyargcount
 
 
 def _without_partials(function: Callable[..., object]) -> Callable[..., object]:

@@ -29,7 +29,7 @@ def adapted(
     arguments = ("delivery",) if is_handler else ("delivery", "cause")
     if not callable(function):
         raise TypeError(f"expected a function of ({', '.join(arguments)}), not a {type(function).__name__}")
-    if not _takes_value(function, arguments):
+    if value is not None and not _takes_value(function, arguments):
         value = None
     if value is None and (problem := argument_problem(function, *arguments)):
         raise TypeError(f"{problem}. One more parameter is allowed if the App has a lifespan, whose value it gets")

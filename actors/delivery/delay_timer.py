@@ -46,6 +46,9 @@ class _Copy:
 class DelayTimer:
     """The delay timer of one subscription. At most `capacity` copies wait in it."""
 
+    nursery: trio.Nursery
+    """Outlives the link sessions. The subscription sets it when it starts."""
+
     def __init__(self, capacity: int, publishers: Publishers, recorder: LedgerRecorder, drain: Drain) -> None:
         self.mailbox, self._incoming = trio.open_memory_channel[PendingSettlement[Wait] | Republish](math.inf)
         self._capacity = trio.Semaphore(capacity or DEFAULT_CAPACITY)
@@ -61,9 +64,10 @@ class DelayTimer:
         """Whether a shutdown has made every copy due at once."""
         self._open = True
         self._sleeping = trio.CancelScope()
-        """The scope in which `run` waits. Cancelling it makes `run` check for due copies again."""
+        """The scope in which `_run` waits. Cancelling it makes `_run` check for due copies again."""
         self._shield = trio.CancelScope(shield=True)
         self._finished = trio.Event()
+        self._is_started = False
 
     @property
     def waiting(self) -> int:
@@ -88,20 +92,27 @@ class DelayTimer:
             self.mailbox.send_nowait(request)
 
     def close(self) -> None:
-        """Let `run` return once every copy is published. Call this after the last link session."""
+        """Let the task end once every copy is published. Call this after the last link session."""
         self._open = False
         self._sleeping.cancel()
 
     async def finished(self) -> None:
-        """Wait until `run` has ended. Cancellation: no effect."""
-        await self._finished.wait()
+        """Wait until the timer's task has ended, if it was started. Cancellation: no effect."""
+        if self._is_started:
+            await self._finished.wait()
 
     def finish(self, deadline: float) -> None:
         """Publish all copies now rather than lose them, and stop by `deadline`."""
         self._publish_early()
         self._shield.deadline = min(self._shield.deadline, deadline)
 
-    async def run(self) -> None:
+    def start(self) -> None:
+        """Start the timer's task, unless an earlier link session has done so."""
+        if not self._is_started:
+            self._is_started = True
+            self.nursery.start_soon(self._run, name=f"{self._recorder.subscription}: delay timer")
+
+    async def _run(self) -> None:
         """Serve the mailbox until closed and empty, or until the deadline given to `finish`."""
         try:
             with self._shield:

@@ -218,14 +218,8 @@ class LinkActor:
                 link.degraded = partial(self._link_degraded, link)
                 attached()
                 try:
-                    async with trio.open_nursery() as nursery:
-                        self._start(nursery, "link watcher", self._reporting_failure, link.until_broken)
-                        is_needed = await self._until_needed(link, gate)
-                        if self._end_when_finished is not None:
-                            self._end(self._end_when_finished)
-                        elif is_needed:
-                            await self._consume(reader, progressed)
-                        nursery.cancel_scope.cancel()
+                    if gate.is_set() or await self._until_needed(link):
+                        await self._use(link, reader, progressed, gate)
                 finally:
                     self._session.in_flight.close()
                     link.degraded = lambda _operation, _reason: None  # nobody would withdraw a later report
@@ -236,14 +230,25 @@ class LinkActor:
             self._pre_settlement = None  # It would keep this session in a reference cycle.
         return self._intake.end or SessionEnd.ISOLATED
 
-    async def _until_needed(self, link: Link[Any], gate: trio.Event) -> bool:
-        """Wait for `gate`, and at start-up until the link is used. Return False if the session is stopped meanwhile.
+    async def _use(
+        self, link: Link[Any], reader: Decoder | SerialKeys, progressed: Callable[[], None], gate: trio.Event
+    ) -> None:
+        """Wait for `gate` and process deliveries, unless the link breaks first."""
+        async with trio.open_nursery() as nursery:
+            self._start(nursery, "link watcher", self._reporting_failure, link.until_broken)
+            await gate.wait()
+            if self._end_when_finished is not None:
+                self._end(self._end_when_finished)
+            else:
+                await self._consume(reader, progressed)
+            nursery.cancel_scope.cancel()
+
+    async def _until_needed(self, link: Link[Any]) -> bool:
+        """Wait until the first session's link is used or breaks. Return False if the session is stopped meanwhile.
 
         A test of an app uses few of its jobs, and starting the tasks of all the others would be most of its cost.
         """
-        is_starting = not gate.is_set()
-        await gate.wait()
-        if is_starting and not self._services.admission.applies:
+        if not self._services.admission.applies:
             with self._unused:
                 await link.until_used()
         return not self._unused.cancelled_caught or self._intake.end is None
@@ -330,6 +335,7 @@ class LinkActor:
         """Process deliveries until the session ends, beside the background tasks that run until they are cancelled."""
         services = self._services
         session = self._session
+        services.timer.start()
         dead_letters = DeadLetterPublisher(
             services.publishers,
             session.in_flight,

@@ -197,8 +197,8 @@ class Finisher:
 
     def _is_job_quiet(self, job: RunningSubscription) -> bool:
         if waiting := self.waiters.deliveries_of(job.source):
-            return job.ledger.in_flight == waiting + job.filling or self._has_no_free_handler(job)
-        return job.ledger.in_flight == job.filling and job.statistics.oldest_handler is None
+            return job.in_flight == waiting + job.filling or self._has_no_free_handler(job)
+        return job.in_flight == job.filling and not job.is_in_handler
 
     def _has_no_free_handler(self, job: RunningSubscription) -> bool:
         """Return whether all of a job's handlers wait in `App.result`."""
@@ -236,7 +236,7 @@ class Finisher:
 
     async def _unfinished(self) -> list[str]:
         """Name the jobs that are left, as far as their queues can be read at once. Cancellation: no effect."""
-        left = {job: job.ledger.in_flight > 0 for job in self._jobs}
+        left = {job: job.in_flight > 0 for job in self._jobs}
         with time_limit(_REPORT_TIMEOUT, is_frozen=self._is_frozen):
             for job in self._jobs:
                 if not left[job]:
