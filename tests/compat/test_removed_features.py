@@ -11,6 +11,7 @@ from actors import App, Job, Subscription, open_runtime
 from actors.admin import DeadLetters, check
 from links.sql import Table, insert
 from settlement import Backoff, Policy, RetryAfter
+from tests.support.availability import IMPOSSIBLE
 from tests.support.releases import unpack
 from tests.support.sql_databases import application_connection, dialect_of, url_of, variants
 from tests.support.sql_variants import Backend
@@ -96,7 +97,7 @@ async def run_what_check_prints(backend, subscription):
 @pytest.mark.parametrize("shape", ["plain", "priorities", "row locks"])
 async def test_a_fifo_table_becomes_an_ordered_one(backend, shape):
     if shape == "row locks" and backend.sqlite:
-        pytest.skip("SQLite has no row locks")
+        pytest.skip(f"{IMPOSSIBLE}SQLite has no row locks")
     roles = PAYMENTS | ({} if shape == "row locks" else {"locked_until": "locked_until"})
     rows = [(1, 4, 0), (2, 3, 0), (3, 2, 0), (4, 1, 0)]
     if shape == "priorities":  # which, like the due times, make the order differ from that of the ids
@@ -160,6 +161,7 @@ async def test_chosen_ids_become_unique_keys(backend, id_type, ids):
         backend.run(f"ALTER TABLE {name} ADD {column}")
     backend.run("CREATE UNIQUE INDEX orders_unique ON orders (unique_key)")
     backend.run("UPDATE orders SET unique_key = id")
+    backend.run("UPDATE dead_orders SET unique_key = id")
     if backend.postgres and id_type == "integer":
         backend.run("SELECT setval(pg_get_serial_sequence('orders', 'id'), max(id)) FROM orders HAVING max(id) > 0")
 
@@ -173,6 +175,8 @@ async def test_chosen_ids_become_unique_keys(backend, id_type, ids):
         assert not await app.broker.publisher(table).publish_unique(str(ids[2]), b"9")
         assert await app.broker.publisher(table).publish_unique("newest", b"6")
     assert (await DeadLetters(app.subscription(job)).replay()).done == 1
+    async with app.open(consume=False):
+        assert not await app.broker.publisher(table).publish_unique(str(ids[0]), b"7")
     async with app.open() as runtime:
         await runtime.wait_for("orders", acked=6, within=PATIENCE)
     assert sorted(handled) == [0, 1, 2, 4, 5, 6]
