@@ -159,7 +159,8 @@ class RunningSubscription:
                     self._timer.close()
                     self._timer.finish(trio.current_time() + self._drain.close_timeout)
         finally:
-            self._set_link(LinkState.STOPPED)
+            if self._link is not LinkState.STOPPED:
+                self._set_link(LinkState.STOPPED)
 
     async def _loop(self, startup: StartUp) -> None:
         """Run link sessions until a drain. Each pass waits out a pause or an open breaker, or runs one session."""

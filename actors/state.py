@@ -7,9 +7,7 @@ is ready also from its connection. `RunningSubscription.update_state` collects t
 
 from collections.abc import Mapping
 from enum import Enum, StrEnum, auto
-from typing import Final
-
-import attrs
+from typing import Final, NamedTuple
 
 from settlement.circuit import Phase
 
@@ -158,8 +156,7 @@ class SessionEnd(Enum):
     LIMITED = auto()
 
 
-@attrs.frozen
-class SessionFacts:
+class SessionFacts(NamedTuple):
     """What an attached link session reports.
 
     Attributes:
@@ -177,8 +174,7 @@ class SessionFacts:
     cannot_receive: bool = False
 
 
-@attrs.frozen
-class Facts:
+class Facts(NamedTuple):
     """Everything that a subscription's next state depends on, besides the cause of its present one.
 
     Attributes:
@@ -201,8 +197,7 @@ class Facts:
     needs_consumer: bool
 
 
-@attrs.frozen
-class Decision:
+class Decision(NamedTuple):
     """A subscription's next state, and what it must do about it.
 
     Attributes:

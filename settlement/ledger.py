@@ -11,6 +11,7 @@ count the objects that actually exist. A delivery that the runtime loses track o
 """
 
 from enum import Enum
+from operator import attrgetter
 
 import attrs
 
@@ -213,7 +214,10 @@ class Ledger:
         Returns:
             A ledger that later entries do not affect.
         """
-        return attrs.evolve(self, in_flight=in_flight, waiting=waiting)
+        copy = Ledger(*_counters_of(self))
+        copy.in_flight = in_flight
+        copy.waiting = waiting
+        return copy
 
     @property
     def deliveries(self) -> Balance:
@@ -231,3 +235,7 @@ class Ledger:
     def balanced(self) -> bool:
         """Whether both equations hold."""
         return self.deliveries.difference == 0 and self.copies.difference == 0
+
+
+_counters_of = attrgetter(*attrs.fields_dict(Ledger))
+"""Returns a ledger's counters in their order, which copies them faster than `attrs.evolve` does."""

@@ -166,6 +166,8 @@ class App[S]:
             raise TypeError(f"App() has no option {', '.join(unknown)}; pass those of a job to handle()")
 
         self.broker = broker
+        self._in_production = Placement(broker)
+        """The queues that tests replace. They are kept, so that not every test has to define all of their tables."""
         self._lifespan = lifespan
         self._on_dead_letter = on_dead_letter
         self._loop: Loop = loop
@@ -958,7 +960,9 @@ class App[S]:
         if not in_memory:  # In memory, an inbox has nowhere to move to, so the test may have given it a database.
             real += [inbox.broker for each in self._handlers.values() for inbox in resources_of(each.function)]
             real += [inbox.broker for each in added for inbox in resources_of(each.handler)]
-        return PlacementInHarness(broker, real, self._jobs.values(), in_memory=in_memory)
+        if self._in_production.broker is not self.broker:
+            self._in_production = Placement(self.broker)
+        return PlacementInHarness(broker, self._in_production, real, self._jobs.values(), in_memory=in_memory)
 
     @asynccontextmanager
     async def _opened(

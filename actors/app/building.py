@@ -95,9 +95,11 @@ class DeclaredHandler:
         if not isinstance(claim_ahead, bool | None):
             raise TypeError(f"job {job.name!r}: claim_ahead must be True or False, not {claim_ahead!r}")
         queue = placement.queue(job, lease)
-        self._check_option_names()
-        of_policy = _chosen(options.pop("policy", Policy()))
-        options = {**of_policy, **options}
+        if self.options:
+            self._check_option_names()
+        if "policy" in options:
+            of_policy = _chosen(options.pop("policy"))
+            options = {**of_policy, **options}
         if is_tracked_job(job):
             self._check_tracked(job, options)
         if placement.in_harness:

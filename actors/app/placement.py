@@ -153,7 +153,7 @@ class PlacementForTest(Placement):
 class PlacementInHarness(PlacementForTest):
     """The queues of an app under `App.testing`, which are all on the test's broker.
 
-    `real` begins with the app's own broker, and `jobs` are those that the app knows.
+    `real` are the brokers that it replaces, and `jobs` are those that the app knows.
 
     Attributes:
         tested: The test's view of that broker.
@@ -163,7 +163,15 @@ class PlacementInHarness(PlacementForTest):
 
     in_harness = True
 
-    def __init__(self, broker: Broker, real: Sequence[Broker], jobs: Collection[Job[Any]], *, in_memory: bool) -> None:
+    def __init__(
+        self,
+        broker: Broker,
+        in_production: Placement,
+        real: Sequence[Broker],
+        jobs: Collection[Job[Any]],
+        *,
+        in_memory: bool,
+    ) -> None:
         tested = broker.queues_for_test()
         if tested is None:
             raise ValueError(
@@ -175,7 +183,7 @@ class PlacementInHarness(PlacementForTest):
         self.tested = tested
         self.clock = self._replacement.clock
         self.in_memory = in_memory
-        self.in_production = Placement(real[0])
+        self.in_production = in_production
         self._known = {job.name: job for job in jobs}
 
     def _choose_queue(self, job: Job[Any], lease: float | None) -> JobQueue:

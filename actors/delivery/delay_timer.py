@@ -48,9 +48,10 @@ class DelayTimer:
 
     nursery: trio.Nursery
     """Outlives the link sessions. The subscription sets it when it starts."""
+    mailbox: trio.MemorySendChannel[PendingSettlement[Wait] | Republish]
+    """Takes the waits and the retry copies. It exists once the timer has started."""
 
     def __init__(self, capacity: int, publishers: Publishers, recorder: LedgerRecorder, drain: Drain) -> None:
-        self.mailbox, self._incoming = trio.open_memory_channel[PendingSettlement[Wait] | Republish](math.inf)
         self._capacity = trio.Semaphore(capacity or DEFAULT_CAPACITY)
         self._publishers = publishers
         self._recorder = recorder
@@ -110,9 +111,10 @@ class DelayTimer:
         """Start the timer's task, unless an earlier link session has done so."""
         if not self._is_started:
             self._is_started = True
-            self.nursery.start_soon(self._run, name=f"{self._recorder.subscription}: delay timer")
+            self.mailbox, incoming = trio.open_memory_channel[PendingSettlement[Wait] | Republish](math.inf)
+            self.nursery.start_soon(self._run, incoming, name=f"{self._recorder.subscription}: delay timer")
 
-    async def _run(self) -> None:
+    async def _run(self, incoming: trio.MemoryReceiveChannel[PendingSettlement[Wait] | Republish]) -> None:
         """Serve the mailbox until closed and empty, or until the deadline given to `finish`."""
         try:
             with self._shield:
@@ -121,7 +123,7 @@ class DelayTimer:
                     while self._open or self._waiting:
                         next_due = self._start_due(nursery)
                         with trio.CancelScope(deadline=next_due) as self._sleeping:
-                            for message in await receive_all(self._incoming):
+                            for message in await receive_all(incoming):
                                 if isinstance(message, Republish):
                                     self._schedule(_Copy(message, message.steps))
                                 else:
