@@ -13,6 +13,7 @@ import trio
 from actors import App, Job
 from links.errors import LinkBroken, PublishNotAccepted
 from links.sql import SqlBroker, insert, insert_many, replace, transaction
+from links.sql.model.session import as_text
 from links.sql.sets.store import SqlSetStore
 from links.sql.writing.set_listing import SetListing
 from settlement import DeadLetter, OutgoingMessage
@@ -221,10 +222,6 @@ async def test_a_replacement_that_would_inherit_a_cancelled_set_is_refused(app, 
     def by_publisher(name, key):
         return publisher_of(app, keyed).replace(name, keyed.encode("new"), key=key)
 
-    async def on_connection(name, key):
-        async with app.broker.transaction() as connection:
-            await replace(connection, keyed, name, "new", key=key)
-
     names = ["other", "album", "inner"]
     async with app.open(consume=False, create=True):
         for name in names:
@@ -237,10 +234,12 @@ async def test_a_replacement_that_would_inherit_a_cancelled_set_is_refused(app, 
             for name in names * 2:  # Concurrent calls share their statements.
                 nursery.start_soon(try_replace, name, by_publisher)
         for name in names:
-            await try_replace(name, on_connection)
+            async with app.broker.transaction() as connection:  # It commits after a refusal too.
+                await try_replace(name, partial(replace, connection, keyed, body="new"))
 
     assert sorted(refused) == ["album"] * 3 + ["inner"] * 3
-    assert len(server.backend.run("SELECT 1 FROM keyed WHERE member_of <> 'other'")) == 2
+    untouched = server.backend.run("SELECT unique_key, body FROM keyed WHERE member_of <> 'other' ORDER BY id")
+    assert [(as_text(key), bytes(body)) for key, body in untouched] == [("album", b'"old"'), ("inner", b'"old"')]
 
 
 @on_servers

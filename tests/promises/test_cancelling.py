@@ -262,8 +262,8 @@ async def test_a_cancelled_member_cannot_escape_by_replacing_itself(app, server)
                     await publisher.replace("cursor", job.encode(1))
                 refusals.append("publisher")
                 if server.url is not None:
-                    with pytest.raises(PublishNotAccepted, match="'album' is still being cancelled"):
-                        async with app.broker.transaction() as connection:
+                    async with app.broker.transaction() as connection:  # It commits after the refusal.
+                        with pytest.raises(PublishNotAccepted, match="'album' is still being cancelled"):
                             await replace(connection, job, "cursor", 1)
                     refusals.append("connection")
 

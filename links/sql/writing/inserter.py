@@ -761,7 +761,10 @@ class Inserter(ABC):
             return await cancel_keyed(sql, now, run, withdraws=has_standard_columns(row.table))
         with _advising_on_index(row.table):
             own = own_sets() if action.replaces and row.table.member_of else ()
-            check = partial(self.set_listing(row.table, self.style, run).check_replacement, own=own)
+            listing = self.set_listing(row.table, self.style, run)
+            if action.replaces and row.table.member_of:
+                await listing.check_before_replacing(sql, row.member_of, own)
+            check = partial(listing.check_replacement, own=own)
             written = await insert_keyed(sql, action, write, now, run, member_of=row.member_of, check_set=check)
             if row.closes and not written:
                 raise PublishNotAccepted(second_closing_job(row.closes, row.table.name))

@@ -20,7 +20,7 @@ from links.sql.model.ddl import CLOSING_JOBS, LISTED_KIND, LISTED_NAME, MEMBERS,
 from links.sql.model.session import as_text
 from links.sql.tables.table import Table, split_name
 from links.sql.writing.set_nesting import marks_covering
-from links.sql.writing.unique_keys import Run
+from links.sql.writing.unique_keys import Run, UniqueKeySql
 from settlement.sets import refusal_while_cancelled, second_closing_job
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
@@ -106,6 +106,17 @@ class SetListing:
             await self.refuse_cancelled(sorted(own), ())
         else:
             await self.refuse_cancelled(sets_to_check([name], own), own)
+
+    async def check_before_replacing(self, sql: UniqueKeySql, member_of: str | None, own: Collection[str]) -> None:
+        """Do `check_replacement` before anything is written, because the application may commit after a refusal.
+
+        `member_of` is the set that the caller has named. Cancellation: as for `add`.
+        """
+        if not self.reads_first:
+            await self.add()  # This begins the transaction with a write, so that it waits for other writers.
+        if (await self.run(f"SELECT {sql.any_set_is_cancelled}", {})).value:
+            held = (await sql.read(sql.set_name, self.run)).value
+            await self.check_replacement(member_of if held is None else as_text(held), own)
 
     async def _nesting_tables(self) -> list[Table[Any]]:
         """Return the tables whose closing jobs can be members too."""
