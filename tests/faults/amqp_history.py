@@ -8,7 +8,6 @@ In addition to the invariants in history.py: a link never holds more deliveries 
 only if its handler never started, and the attempt is the copy count plus the broker's count plus one.
 """
 
-import math
 import re
 from collections import Counter
 from collections.abc import Generator
@@ -143,10 +142,10 @@ class AmqpHistory(History):
         if disposition is not None and record.action is Action.REQUEUED and not record.taken_back:
             verb = record.expected and record.expected.verb
             delayed = isinstance(verb, Modified) and verb.deliver_after is not None
+            # What returns only after a drain's grace period has its attempt given back.
             overdue = record.by is not None and trio.current_time() >= record.by.until - 1e-6
-            spared = overdue and record.attempt >= (record.rules.max_attempts or math.inf)
             record.spent = disposition.failed
-            right = (disposition.failed or spared) and not disposition.undeliverable
+            right = (disposition.failed or overdue) and not disposition.undeliverable
             right = right and bool(disposition.annotations) == delayed
             self.check(right, f"{disposition}: {record}")
 
