@@ -213,7 +213,8 @@ async def test_the_work_for_each_delay_does_not_grow_with_a_queue_in_memory(auto
                 sys.setprofile(None)
         return len(calls)
 
-    assert await calls_for_ten_jobs(1000) < 1.2 * await calls_for_ten_jobs(20)
+    # trio's random schedule varies each count by a tenth. One call for each waiting message would nearly double it.
+    assert await calls_for_ten_jobs(1000) < 1.5 * await calls_for_ten_jobs(20)
 
 
 @on_sqlite
