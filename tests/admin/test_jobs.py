@@ -459,10 +459,13 @@ async def test_in_a_race_each_job_is_either_deleted_or_handled_in_order(new_brok
     async with publishing(new_broker(), job) as app, trio.open_nursery() as nursery:
         for operation in (delete_by_content, delete_by_id, hasten):
             nursery.start_soon(operate, operation)
-        nursery.start_soon(work)
-        nursery.start_soon(work)
         for start in range(0, count, 20):
             await app.publish_many(job, published[start : start + 20], key=lambda message: message[-1])
+            if start == 0:
+                # Workers that started first could finish every job before an operator has connected.
+                await until(deleted.total)
+                nursery.start_soon(work)
+                nursery.start_soon(work)
             await until(lambda: len(handled) + deleted.total() >= start - 20)  # noqa: B023 -- called at once
         await until(lambda: len(handled) + deleted.total() >= count)
         finished.set()
