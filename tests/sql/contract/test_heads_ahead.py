@@ -186,6 +186,8 @@ async def test_a_settlement_that_meets_a_locked_row_costs_no_turn_and_no_attempt
 @pytest.mark.parametrize("lost", ["request", "reply"])
 async def test_a_settlement_that_is_cut_off_uses_no_attempt(site, monkeypatch, lost):
     monkeypatch.setattr(TIMING, "reconnect_interval", 0.05)
+    # A claim that is sent just before the lost row's release is due must reach the server before that lease ends.
+    monkeypatch.setattr("links.sql.leases.lost_claims._LAST_PART", 0.7)
     await publish(site, MESSAGES)
     calls = []
     async with behind_proxy(site) as (network, url):

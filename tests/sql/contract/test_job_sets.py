@@ -409,9 +409,11 @@ async def test_the_members_of_a_large_set_share_their_checks(site, monkeypatch):
     app = app_on(site)
     handled = []
     handled_at_close = []
+    has_closing_job = trio.Event()
 
     @app.handle(PART)
     async def part(delivery):
+        await has_closing_job.wait()  # Only a sweep would wake a closing job that arrives after the last member's end.
         handled.append(delivery.message)
 
     @app.handle(CLOSE)
@@ -421,6 +423,7 @@ async def test_the_members_of_a_large_set_share_their_checks(site, monkeypatch):
     async with app.open(create=True):
         await app.publish_many(PART, range(members), member_of="album")
         await app.publish(CLOSE, "", after="album")
+        has_closing_job.set()
         await until(lambda: handled_at_close)
 
     assert handled_at_close == [members]

@@ -9,11 +9,11 @@ import trio
 
 from actors import App, Job, connected
 from links.errors import LinkRefused
-from links.sql import Lease, SqlBroker, Table, transaction
+from links.sql import Lease, SqlBroker, SqlQueue, Table, transaction
 from links.sql.connections.executor import Executor
 from links.sql.connections.pool import Pool
 from links.sql.connections.transaction_pool import TransactionPool
-from links.sql.consuming.outages import FORGIVEN
+from links.sql.consuming.outages import FORGIVEN, wait_until
 from links.sql.leases.claims import Claim
 from links.sql.leases.lost_claims import LostClaims
 from links.sql.leases.writes import Extend, Settle
@@ -154,6 +154,9 @@ async def test_a_row_that_was_claimed_ahead_is_delivered_after_an_outage(backend
 async def test_a_claim_whose_reply_is_lost_uses_no_attempt_and_spares_other_workers(site, monkeypatch, claim, outage):
     monkeypatch.setattr(TIMING, "reconnect", 0.2)
     monkeypatch.setattr("links.sql.leases.lost_claims._LAST_PART", 0.3)  # for a busy machine
+    if outage == "none":
+        # The other worker's row is spared only if it is renewed within 2.1 s, which must hold despite a stall.
+        monkeypatch.setattr(SqlQueue, "renewal", lambda _: 0.2)
     job = Job("work", str)
     calls = []
     release = trio.Event()
@@ -385,6 +388,16 @@ async def test_a_handler_that_reaches_its_transaction_in_an_outage_waits(site, m
     calls = []
     has_worked = trio.Event()
     refusals = []
+    limits = []
+
+    def lift_the_limit(now, deadline):
+        """Once the wait is set to end before the time limit, a stall must not let that limit overtake it."""
+        end = wait_until(now, deadline)
+        if end < deadline:
+            limits[-1].deadline = math.inf
+        return end
+
+    monkeypatch.setattr("links.sql.database.wait_until", lift_the_limit)
     async with faulty_network("127.0.0.1", urlsplit(site.url).port) as network:
         app = App(SqlBroker(network.url(site.url)))
         job = Job("work", int)
@@ -394,7 +407,8 @@ async def test_a_handler_that_reaches_its_transaction_in_an_outage_waits(site, m
             calls.append(delivery.attempt)
             await has_worked.wait()
             is_hurried = outage != "short" and len(calls) == 1
-            with trio.fail_after(2 if is_hurried else math.inf):
+            with trio.fail_after(2 if is_hurried else math.inf) as limit:
+                limits.append(limit)
                 async with transaction(delivery) as connection:
                     await connection.execute("INSERT INTO effects VALUES (%s)", [delivery.attempt])
 

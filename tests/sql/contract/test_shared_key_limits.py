@@ -9,7 +9,7 @@ import trio
 
 from actors import App, Job, Limit
 from links.memory import MemoryBroker
-from links.sql import SqlBroker
+from links.sql import SqlBroker, SqlQueue
 from links.sql.connections.submissions import Call, Submission
 from links.sql.consuming.claims import ClaimRequest
 from settlement import RetryAfter
@@ -337,7 +337,8 @@ async def test_a_job_goes_on_when_the_other_jobs_table_is_dropped_and_counts_it_
 
 
 @on_servers
-async def test_a_running_job_keeps_its_lease_and_is_settled_while_the_other_jobs_table_is_locked(site):
+async def test_a_running_job_keeps_its_lease_and_is_settled_while_the_other_jobs_table_is_locked(site, monkeypatch):
+    monkeypatch.setattr(SqlQueue, "renewal", lambda _: 0.25)  # The lease then outlasts a stall of two seconds.
     fleet = on(site)
     async with fleet.worker(TWO, PAGES) as pages:
         await pages.starts("b/page")
