@@ -1,6 +1,7 @@
 """Terminated, unresponsive and refused connections: the current call may fail, but no message is lost."""
 
 import contextlib
+import copy
 from collections.abc import AsyncGenerator
 from typing import Any
 
@@ -262,8 +263,11 @@ async def test_a_blocked_claim_times_out(database: str, monkeypatch: pytest.Monk
         with psycopg.connect(database) as other:
             other.execute(b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
             with monkeypatch.context() as patch:
-                patch.setattr(TIMING, "statement", 1.5)
                 patch.setattr(TIMING, "lock_round", 0.1)
+                # Only the wait for the lock gets the short limit. A stalled try would exceed it with another error.
+                impatient = copy.copy(TIMING)
+                impatient.statement = 1.5
+                patch.setattr("links.sql.connections.executor.TIMING", impatient)
                 with pytest.raises(OperationFailed, match="lock on table 'jobs'"):
                     await link.receive(1)
         with trio.fail_after(10):

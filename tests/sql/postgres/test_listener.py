@@ -60,6 +60,12 @@ async def assert_idle(link: Any) -> None:
     assert scope.cancelled_caught
 
 
+async def idles_with_no_poll_due(link: Any) -> bool:
+    """A poll that is still queued when `assert_idle` ends stays due, and would find a row that nobody announces."""
+    await assert_idle(link)
+    return not link._schedule._due
+
+
 @asynccontextmanager
 async def notified(url: str, channel: str, least: int = 0) -> AsyncGenerator[list[str]]:
     """Collect the payloads sent on `channel`. On exit, wait for `least` of them and briefly for any more."""
@@ -103,7 +109,7 @@ async def test_a_notification_wakes_its_group_or_all_groups_if_empty(database: s
     async with service.connect(), producer.connect(), attached(queues[0]) as one, attached(queues[1]) as two:
         await listening(tables)
         await assert_idle(one)
-        await assert_idle(two)
+        await until(partial(idles_with_no_poll_due, two))
         tables.add(b"unheard", group="two")
         await producer.publisher(tables.table(), group="one").publish(b"a")
         await assert_receives(one, b"a")

@@ -66,7 +66,8 @@ async def test_a_claim_is_prepared_again_after_a_column_type_changes(whole: bool
 async def test_a_deallocated_statement_is_sent_again(database: str) -> None:
     """A pooler may deallocate prepared statements."""
     tables = PostgresTables(database).create()
-    queue = tables.broker().queue(tables.table())
+    # A listener's check for room could still be using a connection when the test writes to it.
+    queue = tables.broker(listen_notify=False).queue(tables.table())
     async with open_link(queue) as link:
         publisher = broker_of(queue).publisher(tables.table())
         connections: Any = broker_of(queue)._database.connections
@@ -104,7 +105,8 @@ async def test_a_claim_is_not_planned_each_time(database: str) -> None:
     tables.run("INSERT INTO jobs (payload) SELECT '' FROM generate_series(1, 5000)")
     tables.run("ANALYZE jobs")
     tables.run("DELETE FROM jobs WHERE id <= 4000")
-    async with open_link(tables.broker().queue(tables.table())) as link:
+    # A listener's check for room borrows a connection, and the claims would move to that one when it comes back.
+    async with open_link(tables.broker(listen_notify=False).queue(tables.table())) as link:
         for _ in range(2 * REPETITIONS):
             received = await link.receive(3)
             assert list(await link.settle([settlement_for(each, Finish()) for each in received])) == [None] * 3

@@ -336,13 +336,13 @@ async def test_a_claim_is_refused_after_a_column_is_renamed(database: str) -> No
 
 async def test_a_claim_blocked_by_a_table_lock_times_out(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """No connection is leaked."""
-    monkeypatch.setattr(TIMING, "statement", 0.5)
     tables = create_tables(database)
     tables.add(b"a")
     reported: list[str | None] = []
     async with linked(queue_of(tables)) as link:
         link.degraded = lambda _, why: reported.append(why)
-        with psycopg.connect(database) as other:
+        with psycopg.connect(database) as other, monkeypatch.context() as patch:
+            patch.setattr(TIMING, "statement", 0.5)  # Any earlier, it would also limit connecting and attaching.
             other.execute(b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
             await until(lambda: reported, within=30)
         (received,) = await receive_exactly(link, 1)
