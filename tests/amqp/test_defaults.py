@@ -136,10 +136,11 @@ async def test_a_retry_keeps_its_due_time_and_its_attempt_through_a_shutdown(pla
     handler = Handler({b"1": [RetryAfter(1.5)]})
     policy = Policy(max_attempts=3, dead_letter=place.dead)
     await publish(place)
-    for ending in ({"delayed": 1}, {"acked": 1}):
-        source = AmqpBroker(place.url).queue(place.name)
-        async with open_runtime(Subscription(source, handler, policy=policy)) as runtime:
-            await runtime.wait_for(place.name, **ending, within=PATIENCE)
+    first, second = (Subscription(AmqpBroker(place.url).queue(place.name), handler, policy=policy) for _ in range(2))
+    async with open_runtime(first) as runtime:
+        await runtime.wait_for(place.name, delayed=1, within=PATIENCE)
+    async with open_runtime(second):
+        await handler.has(b"1", b"1")  # After a stall as long as the delay, the first runtime may have run the retry.
     assert [each.attempt for each in handler.deliveries] == [1, 2]
     assert handler.times[1] - handler.times[0] >= 1.45
 

@@ -7,7 +7,7 @@ import pytest
 import trio
 import trustme
 
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import PATIENCE, until
 
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
@@ -133,6 +133,7 @@ async def test_silent_peer_is_a_transient_failure(answer: bytes) -> None:
     async with listening(peer) as port:
         target = Target(False, "127.0.0.1", port)
         failure = await open_error(await dial(target), target, PLAIN, idle_timeout=0.3)
+        await until(lambda: received)  # After a stall, the client can time out before the peer has read anything.
     assert isinstance(failure, ConnectionBroken)
     assert str(failure).startswith(f"{target.name}: the peer did not respond (amqp:resource-limit-exceeded: ")
     assert received == b"AMQP\x03\x01\x00\x00"

@@ -366,6 +366,7 @@ async def test_a_user_who_cannot_ask_artemis_publishes_with_a_warning(artemis, u
     if user == "guest":
         monkeypatch.setattr("links.amqp.vendors.artemis._ADDRESS", "renamed.management")
         monkeypatch.setattr("links.amqp.vendors.artemis._RESPONSE_WAIT", 0.1)
+        monkeypatch.setattr("links.amqp.vendors.artemis._ECHO_WAIT", PATIENCE)  # A late echo would count as none.
     name, broker = uuid.uuid4().hex, AmqpBroker(shared.addresses("artemis")[0].replace("guest:", f"{user}:"))
     async with connected(broker):
         await broker.publisher(name).publish(b"m")

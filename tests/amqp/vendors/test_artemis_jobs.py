@@ -171,9 +171,11 @@ async def test_a_fatal_job_is_the_only_dead_letter_at_the_lowest_limit_without_a
     assert dead.headers["x-failure-error-type"] == b"HandlerCrashed"
 
 
-async def test_deploys_use_none_of_the_brokers_deliveries(url, job):
+async def test_deploys_use_none_of_the_brokers_deliveries(url, job, monkeypatch):
+    # If a link detached before a slow broker had answered its drain, the jobs in transit would be counted.
+    monkeypatch.setattr("links.amqp.consuming.link.DRAIN_TIMEOUT", PATIENCE)
     await configure(url, job.name, {"maxDeliveryAttempts": 1})  # One counted delivery would remove a job.
-    app = App(AmqpBroker(url), grace=0.01)
+    app = App(AmqpBroker(url), grace=0.01, close_timeout=PATIENCE)
     attempts = []
     deployed = trio.Event()
 
