@@ -48,6 +48,26 @@ LeaseLink.settle = skipping
 sys.exit(orders.main(["--folder", {folder!r}]))
 """
 
+HELD = """
+import itertools, sys
+from pathlib import Path
+sys.path.insert(0, {root!r})
+import trio
+from examples import orders
+folder = Path(sys.argv[1])
+calls = itertools.count(1)
+fulfil = orders.fulfil
+async def fulfil_or_wait(delivery):
+    if next(calls) > 60:
+        (folder / "held").touch()
+        while not (folder / "go on").exists():
+            await trio.sleep(0.02)
+    return await fulfil(delivery)
+orders.fulfil = fulfil_or_wait
+sys.exit(orders.main(["--folder", str(folder)]))
+"""
+"""`examples/orders.py` with handlers that wait for the file `go on` once 60 calls have begun."""
+
 ENDLESS = """
 import sys
 from pathlib import Path
@@ -94,31 +114,15 @@ def rows(folder: Path, query: str) -> list[tuple[Any, ...]]:
         return connection.execute(query).fetchall()
 
 
-def has_orders_in_flight(folder: Path) -> bool:
-    try:
-        return bool(rows(folder, IN_FLIGHT)[0][0])
-    except sqlite3.OperationalError:  # the table does not exist yet
-        return False
-
-
-IN_FLIGHT = (
-    "SELECT (SELECT count(*) FROM orders WHERE processed_at IS NULL AND locked_until IS NOT NULL) >= 1"
-    " AND (SELECT count(*) FROM orders WHERE processed_at IS NOT NULL) >= 30"
-)
-
-
-def kill_with_rows_in_flight(folder: Path, process: subprocess.Popen[str]) -> None:
-    """Suspend the process before checking its rows, so that it cannot finish them between the check and the kill."""
-    block_until(lambda: has_orders_in_flight(folder), process)
-    while True:
-        process.send_signal(signal.SIGSTOP)
-        os.waitpid(process.pid, os.WUNTRACED)
-        if rows(folder, IN_FLIGHT)[0][0]:
-            break
-        process.send_signal(signal.SIGCONT)
-        block_until(lambda: has_orders_in_flight(folder), process)
-    process.kill()
-    process.wait()
+@pytest.fixture
+def held(tmp_path: Path, running: Callable[..., subprocess.Popen[str]]) -> subprocess.Popen[str]:
+    """The orders example, with some orders finished and others in flight. It cannot end before the test has acted."""
+    program = tmp_path / "held.py"
+    program.write_text(HELD.format(root=str(ROOT)))
+    process = running(tmp_path, program=program)
+    block_until((tmp_path / "held").exists, process)
+    block_until(lambda: len(rows(tmp_path, "SELECT id FROM orders WHERE processed_at IS NOT NULL")) >= 30, process)
+    return process
 
 
 def test_hello_acks_retries_and_dead_letters_in_30_lines() -> None:
@@ -154,10 +158,10 @@ def test_orders_balances_and_a_second_run_publishes_nothing(tmp_path: Path) -> N
 
 
 def test_orders_resumes_after_sigkill_without_repeating_finished_orders(
-    tmp_path: Path, running: Callable[..., subprocess.Popen[str]]
+    tmp_path: Path, held: subprocess.Popen[str]
 ) -> None:
-    process = running("--folder", tmp_path)
-    kill_with_rows_in_flight(tmp_path, process)
+    held.kill()
+    held.wait()
     finished = dict(rows(tmp_path, "SELECT id, processed_at FROM orders WHERE processed_at IS NOT NULL"))
     in_flight = rows(tmp_path, "SELECT count(*) FROM orders WHERE processed_at IS NULL AND locked_until IS NOT NULL")
     with closing(sqlite3.connect(tmp_path / "orders.db")) as connection, connection:
@@ -175,18 +179,17 @@ def test_orders_resumes_after_sigkill_without_repeating_finished_orders(
     assert len(everything) == len(set(everything)) == len(ORDERS.read_bytes().splitlines())
 
 
-def test_orders_detects_a_deleted_row(tmp_path: Path, running: Callable[..., subprocess.Popen[str]]) -> None:
-    process = running("--folder", tmp_path)
-    block_until(lambda: has_orders_in_flight(tmp_path), process)
+def test_orders_detects_a_deleted_row(tmp_path: Path, held: subprocess.Popen[str]) -> None:
     with closing(sqlite3.connect(tmp_path / "orders.db", timeout=10, isolation_level=None)) as connection:
         deleted = connection.execute(
             "DELETE FROM orders WHERE id = (SELECT min(id) FROM orders WHERE processed_at IS NOT NULL)"
         ).rowcount
+    (tmp_path / "go on").touch()
 
-    out, _ = process.communicate(timeout=120)
+    out, _ = held.communicate(timeout=120)
 
     assert deleted == 1
-    assert process.returncode == 1, out
+    assert held.returncode == 1, out
     assert "ledger does not balance: +1 lines in the file" in out
 
 
