@@ -126,21 +126,24 @@ async def test_each_version_runs_the_delayed_jobs_of_the_other_and_none_early(ca
         assert sorted(shop.calls) == [(2, 1), (3, 1)]
 
 
-async def test_the_release_returns_and_handles_what_waits_in_the_wait_topic(tmp_path):
+async def test_the_release_returns_and_handles_what_waits_in_the_wait_topic(calendar, tmp_path):  # noqa: F811
     embedded = EmbeddedPubSub()
     output = tmp_path / "calls"
     (tmp_path / "go").touch()
 
     async def handler(delivery):
-        return RetryAfter(1)
+        return RetryAfter(DAY + 1)
 
+    # Today's worker runs a day in the past, so that only the release can see the retries come due.
+    calendar.advance(-DAY)
     async with embedded.serve() as address, trio.open_nursery() as nursery:
         shop = Shop(embedded, address)
         shop.handle(handler, max_attempts=50)
         await shop.publish([1, 2, 3])
         async with shop.app.open():
-            await until(lambda: len(shop.calls) >= 3)
+            await until(lambda: not shop.size("orders"))
         assert shop.size("orders.wait") == 3
+        calendar.advance(DAY)
 
         environment = {**os.environ, "PYTHONPATH": str(unpack(PREVIOUS_RELEASE))}
         command = [sys.executable, "-c", WORKER, address]

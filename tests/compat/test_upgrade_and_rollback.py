@@ -144,7 +144,7 @@ def test_a_worker_of_the_release_goes_on_while_create_adds_to_its_tables(
         return deployment.backend.run(f"SELECT COUNT(*) FROM {table}")[0][0]
 
     release = unpack(PREVIOUS_RELEASE)
-    worker = deployment.start("old", release, "create", "publish")
+    worker = deployment.start("old", release, "create", "publish", "long-lease")  # It would log a lost lease.
     deployment.wait_for_work_by("old")
     for job in JOBS:
         table = Table.standard(job, tracked=True, unique_key=True, member=True, ordered=job == "entries")

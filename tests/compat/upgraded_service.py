@@ -2,7 +2,8 @@
 
 An order adds a shipment, and a shipment adds an entry to an ordered job. Each job inserts a row into `effects`. The
 environment has `DATABASE_URL`, and the worker's name in `WORKER`. With the argument `publish`, the worker also keeps up
-a backlog of orders, and records them in `placed`. With `create`, it creates the queues.
+a backlog of orders, and records them in `placed`. With `create`, it creates the queues. With `long-lease`, its leases
+outlast any stall of a busy machine.
 
 SIGTERM drains the worker. After SIGUSR1, the next handler that has written prints its job and message, and sends
 SIGKILL to its own process from inside its transaction.
@@ -25,6 +26,8 @@ WORKER = os.environ["WORKER"]
 BACKLOG = 15
 """The number of orders whose entries are still to be written."""
 RETRY_EVERY = 5
+LEASE = 600 if "long-lease" in sys.argv else 2
+"""It is short by default, so that a killed worker's messages return soon."""
 
 broker = SqlBroker(URL, poll_interval=0.2)
 app = App(broker, close_timeout=60)
@@ -32,8 +35,8 @@ must_die = trio.Event()
 
 
 def declare(name, **options):
-    """Return a job with a short lease, so that a killed worker's messages return soon. 0.4.0 has no `lease=`."""
-    return Job(name, int, source=broker.queue(Table.standard(name, **options), claim=Lease(2)))
+    """Return a job whose source has the lease, because 0.4.0 has no `lease=`."""
+    return Job(name, int, source=broker.queue(Table.standard(name, **options), claim=Lease(LEASE)))
 
 
 ORDERS = declare("orders")
