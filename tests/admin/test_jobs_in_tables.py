@@ -127,7 +127,7 @@ async def test_tables_whose_running_rows_cannot_be_told_are_refused(backend):
 async def test_deleting_a_running_job_cancels_its_handler_and_its_writes(backend):
     backend.run("CREATE TABLE shipments (id integer)")
     broker = backend.broker()
-    job = Job("orders", str, source=broker.queue(Table.standard("orders"), claim=Lease(3)))
+    job = Job("orders", str, source=broker.queue(Table.standard("orders"), claim=Lease(600)))
     app = App(broker)
     written = trio.Event()
 

@@ -375,7 +375,7 @@ def test_a_reload_waits_for_a_def_handler_however_often_files_are_saved():
         wait(lambda: "runs in a thread" in log(), command)
         save(BLOCKING, version=3)
         Path("finish").touch()
-        wait(lambda: len(records("imports")) == 2, command)
+        wait(lambda: len(records("imports")) >= 2, command)  # A save that is noticed late causes another reload.
         publish(1)
         wait(lambda: not sql("SELECT id FROM orders"), command)
         assert old not in group_of(command)

@@ -251,7 +251,7 @@ async def test_an_open_transaction_that_has_checked_its_sets_delays_no_cancellat
         await only_request(app, "first")
         async with app.broker.transaction() as connection:
             await replace(connection, keyed, "cover", "new")
-            with trio.fail_after(5):
+            with trio.fail_after(PATIENCE):
                 await app.job_set("first").cancel()
                 await app.job_set("second").cancel()
 

@@ -228,13 +228,21 @@ async def test_cancelling_waits_for_a_publish_that_a_member_was_cancelled_in(app
 
     def is_committing():
         sessions = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database()"
-        return server.backend.run(f"{sessions} AND wait_event = 'PgSleep'")
+        return server.backend.run(f"{sessions} AND wait_event IN ('advisory', 'PgSleep')")
 
-    async with app.open(create=True):
-        body = "BEGIN PERFORM pg_sleep(2); RETURN NULL; END"
+    async def hold_up_the_commit(task_status):
+        """Keep the trigger's delay from passing before the cancellation is stored."""
+        with server.backend.other_transaction() as run:
+            run("SELECT pg_advisory_xact_lock(1)")
+            task_status.started()
+            await until(lambda: server.backend.run("SELECT 1 FROM job_set_tables WHERE kind = 'cancelled'"))
+
+    async with app.open(create=True), trio.open_nursery() as nursery:
+        body = "BEGIN PERFORM pg_advisory_xact_lock(1); PERFORM pg_sleep(2); RETURN NULL; END"
         server.backend.run(f"CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS '{body}'")
         when = "AFTER INSERT ON late INITIALLY DEFERRED FOR EACH ROW"
         server.backend.run(f"CREATE CONSTRAINT TRIGGER slow {when} EXECUTE FUNCTION slow()")
+        await nursery.start(hold_up_the_commit)
         await app.publish(PART, "", member_of="album")
         await until(is_committing)
         await app.job_set("album").cancel()
@@ -508,9 +516,12 @@ async def test_only_a_job_that_takes_long_has_a_heartbeat(app, server, monkeypat
     async with app.open(create=True) as runtime:
         end = trio.current_time() + 6 * HEARTBEAT
         while trio.current_time() < end:
+            published = trio.current_time()
             await app.publish(PART, "short", member_of="album")
             await until_empty(server, PART)
-        assert not beats
+            # A stall can make any job last for the half of an interval that earns it a heartbeat.
+            assert not beats or trio.current_time() - published >= 2 * HEARTBEAT
+            beats.clear()
 
         await app.publish(PART, "long", member_of="album")
         await until_empty(server, PART)

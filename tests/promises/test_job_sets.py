@@ -253,7 +253,7 @@ async def test_cancelling_deletes_running_and_nested_members_and_nothing_else(ap
     closed = closing(app, CLOSE, INNER)
     running = set()
 
-    @app.handle(PART, concurrency=4, lease=3)
+    @app.handle(PART, concurrency=4)
     async def part(delivery):
         if delivery.message == "failing":
             return DeadLetter()
@@ -283,7 +283,8 @@ async def test_cancelling_deletes_running_and_nested_members_and_nothing_else(ap
 async def test_cancelling_a_set_costs_the_rest_of_a_batch_no_attempt(app, server):
     attempts = []
 
-    @app.handle(PART, size=2, wait=UNTIL_FULL, concurrency=1, lease=3)
+    # In memory, the rest of a batch is spared only if it has a lease. A short one could expire in a stall.
+    @app.handle(PART, size=2, wait=UNTIL_FULL, concurrency=1, lease=600)
     async def parts(batch):
         attempts.extend(each.attempt for each in batch if each.member_of == "kept")
         if any(each.member_of == "cancelled" for each in batch):

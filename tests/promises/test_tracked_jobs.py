@@ -392,8 +392,8 @@ async def test_a_def_handler_is_cancelled_unless_it_succeeds_first(broker, endin
 
     @app.handle(REPORT, max_attempts=1)
     def build(delivery):
+        set_progress(delivery, 1)  # This comes first, because it would raise after the cancellation.
         calls.append(delivery.message)
-        set_progress(delivery, 1)
         with pytest.raises(trio.Cancelled):  # noqa: PT012 -- it waits for the cancellation without acting on it
             for _ in range(int(PATIENCE * 100)):
                 trio.from_thread.check_cancelled()
