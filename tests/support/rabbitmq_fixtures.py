@@ -35,6 +35,7 @@ import trio
 from tests.servers import shared
 from tests.servers.rabbitmq import FROM_DEBIAN, VERSIONS
 from tests.support.availability import skip_if_unavailable
+from tests.support.waiting import PATIENCE
 
 SHAPES: Final = tuple((version, kind) for version in VERSIONS for kind in ("quorum", "classic"))
 """Every combination of version and queue type."""
@@ -127,8 +128,8 @@ class Rabbit:
         return Depth(ready, info.get("messages_unacknowledged", 0))
 
     async def until_depth(self, name: str, ready: int, unacknowledged: int = 0) -> None:
-        """Wait up to ten seconds for a queue to have these message counts."""
-        deadline = trio.current_time() + 10
+        """Wait for a queue to have these message counts."""
+        deadline = trio.current_time() + PATIENCE
         while (depth := await self.depth(name)) != Depth(ready, unacknowledged):
             assert trio.current_time() < deadline, f"{name} still holds {depth}"
             await trio.sleep(0.02)
