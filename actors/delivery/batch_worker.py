@@ -161,10 +161,9 @@ class BatchWorker(Worker):
             await self._router.pass_on(self._decide_again(rolled_back))
 
     async def _release_cancelled(self) -> None:
-        """Release a cancelled batch. One lost lease cancels it, but the other deliveries have not failed."""
+        """Release a cancelled batch. Losing one delivery cancels it, but the others have not failed."""
         batch = self.caller.take_cancelled()
-        if self._keeper is not None:
-            self._in_flight.spare(each for each in batch if not each.lapsed)  # The link judges those that lapsed.
+        self._in_flight.spare(each for each in batch if not each.lapsed)  # The link judges those that lapsed.
         await self._release(batch)
 
     def _decide(self, batch: list[Received[Any]], ending: Ending) -> Sequence[Settlement | Decision]:

@@ -283,8 +283,7 @@ async def test_cancelling_deletes_running_and_nested_members_and_nothing_else(ap
 async def test_cancelling_a_set_costs_the_rest_of_a_batch_no_attempt(app, server):
     attempts = []
 
-    # In memory, the rest of a batch is spared only if it has a lease. A short one could expire in a stall.
-    @app.handle(PART, size=2, wait=UNTIL_FULL, concurrency=1, lease=600)
+    @app.handle(PART, size=2, wait=UNTIL_FULL, concurrency=1)
     async def parts(batch):
         attempts.extend(each.attempt for each in batch if each.member_of == "kept")
         if any(each.member_of == "cancelled" for each in batch):

@@ -349,16 +349,16 @@ async def test_a_batch_that_loses_one_delivery_releases_the_others_immediately(
             store.return_unsettled(link.release(next(iter(link.unsettled))), "lease expired")
             await trio.sleep(2.0)  # until the next extension
         await trio.sleep(0.1)
-        # The same three come next. A lost lease is no fault of the other two, so they get their attempts back.
-        attempts = [2, 2, 2] if alone else [2, 1, 1]
+        # The same three come next. The loss is no fault of the other two, so they get their attempts back.
+        attempts = [2, 1, 1]
         assert batches == [[(body, 1) for body in numbered(3)], [*zip(numbered(3), attempts, strict=True)]]
         assert broker.held("q") == ["1", "2", "3"]
         await broker.until_empty("q")
     assert broker.most_unsettled("q") == 3
     assert [entry for entry in broker.log or () if isinstance(entry, Returned)] == [
         Returned("q", "1", "its connection broke" if alone else "lease expired"),
-        Returned("q", "2", "given back", counted=alone),
-        Returned("q", "3", "given back", counted=alone),
+        Returned("q", "2", "given back", counted=False),
+        Returned("q", "3", "given back", counted=False),
     ]
     gone = {"unsettled": 3} if alone else {"unsettled": 2, "superseded": 1}
     assert ledger_counts(runtime.ledger("q")) == {"received": 12, "acked": 9, **gone}
