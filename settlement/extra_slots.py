@@ -16,6 +16,8 @@ MOST_BYTES: Final = 1536 * 2**10
 
 A worker's memory grows by about twice as much, because the driver and the decoder make copies.
 """
+_SURPRISE: Final = 4
+"""How many times its share of `MOST_BYTES` a body may have. Bodies that merely vary should not cost the slots."""
 PATIENCE: Final = 0.1
 """The seconds between two looks for a job that is still waiting to start. So none waits for more than twice as long."""
 WARM_UP: Final = 20
@@ -29,6 +31,14 @@ _WORTH_KEEPING: Final = 0.05
 """The same once there are extra slots. It is lower, because smaller batches have shorter round trips."""
 _WEIGHT: Final = 0.2
 """The weight of the latest measurement in an average."""
+
+
+def largest_body(extra: int) -> int | None:
+    """Return the most bytes of a body that may be claimed while there are `extra` slots, or None for no limit.
+
+    The number of slots follows from earlier bodies, so a run of large ones after small ones could otherwise fill all.
+    """
+    return _SURPRISE * MOST_BYTES // extra if extra else None
 
 
 class ExtraSlots:

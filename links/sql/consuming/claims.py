@@ -26,6 +26,7 @@ class ClaimRequest(NamedTuple):
         stopped: Returns whether the link has stopped since. It may be called in a thread.
         successors: Whether a settlement is to claim only the next rows of the keys that it frees.
         last_attempt: If set, a row gets no lease if its attempt column would then exceed this value.
+        largest_body: If set, a row with a longer payload gets no lease, and its payload is not fetched.
     """
 
     limit: int
@@ -35,18 +36,21 @@ class ClaimRequest(NamedTuple):
     stopped: Callable[[], bool] = bool
     successors: bool = False
     last_attempt: int | None = None
+    largest_body: int | None = None
 
     def excludes(self, row_id: Any) -> bool:
         """Return whether a row is not wanted."""
         return row_id in self.held or row_id in self.skipped
 
     def passes_over(self, row: ClaimedRow) -> bool:
-        """Return whether a row that the claim has read is past `last_attempt`."""
+        """Return whether a row that the claim has read is past `last_attempt` or `largest_body`."""
+        if row.payload is None and self.largest_body is not None:
+            return True
         return self.last_attempt is not None and row.attempt is not None and row.attempt > self.last_attempt
 
     def to_lease(self, rows: list[ClaimedRow]) -> list[ClaimedRow]:
         """Return those of the rows that are to be leased, and give the others `until=None`."""
-        if self.last_attempt is None:
+        if self.last_attempt is None and self.largest_body is None:
             return rows
         for row in filter(self.passes_over, rows):
             row.until = None

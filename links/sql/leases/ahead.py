@@ -7,7 +7,8 @@ With extra slots, rows are claimed while earlier ones still wait to start. Two r
   waits until all of them are in the queue again.
 
 A row that has used all its attempts may have waited in a worker that crashed, and one more crash would make it a dead
-letter. So a claim for extra slots, which runs beside a handler, leaves it in the queue, and the slots are given up.
+letter. So a claim for extra slots, which runs beside a handler, leaves it in the queue, and the slots are given up. It
+does the same with a body that is much larger than the slots were counted for.
 """
 
 from collections.abc import Generator
@@ -16,10 +17,12 @@ from typing import Any
 
 from links.abc import SlotOwner
 from links.sql.connections.submissions import Submission
+from links.sql.consuming.claims import ClaimRequest
 from links.sql.leases.claims import Claim
 from links.sql.leases.rows import LeasedRows
 from links.sql.leases.submissions import LeaseSubmissions
 from links.sql.leases.writes import Extend, Release, Settle
+from settlement.extra_slots import largest_body
 
 
 class ExtraClaims:
@@ -85,15 +88,19 @@ class ExtraClaims:
             return settled + min(self._owner.free, 0)
         return 0 if self._is_claiming or self._obstacles() else settled + self._owner.free - undelivered
 
-    def last_attempt(self, first_attempt: int) -> int | None:
-        """Return the `ClaimRequest.last_attempt` of a claim, in a table whose rows begin with `first_attempt`."""
+    def with_caps(self, request: ClaimRequest, first_attempt: int) -> ClaimRequest:
+        """Make a request pass over the rows that may not take extra slots. New rows have `first_attempt`."""
+        if not self.has_slots:
+            return request
         most = self._owner.max_attempts
-        return first_attempt + most if most is not None and self.has_slots else None
+        last_attempt = None if most is None else first_attempt + most
+        return request._replace(last_attempt=last_attempt, largest_body=largest_body(self._owner.extra))
 
     def claimed(self, claim: Claim) -> None:
         """Give up the extra slots if a claim has passed over a row because of them."""
         if claim.has_passed_over:
             self._owner.give_up()
+            self.returns += 1  # Even if the slots have gone meanwhile, the claim's later rows must not overtake it.
 
     def returned(self) -> None:
         """Note that the runtime has returned rows."""
@@ -102,9 +109,9 @@ class ExtraClaims:
         self._overtaking = {each for each in claims if each is not None}
 
     def overtakes(self, claim: Claim) -> bool:
-        """Return whether the rows of a settlement's claim would start before earlier ones that have been returned."""
+        """Return whether the rows of a settlement's claim would start before earlier ones that are in the queue."""
         if claim not in self._overtaking:
-            return False
+            return claim.has_passed_over
         self._overtaking.remove(claim)
         return True
 

@@ -56,7 +56,7 @@ class Claim(Operation):
         self.search = ClaimSearch(store, request)
         self._again_in: float | None = None
         self.has_passed_over = False
-        """Whether a row was left in the queue because it is past the request's `last_attempt`."""
+        """Whether a row was left in the queue because the request passes over it."""
         self.merged_poll: MergedPoll | None = None
         """The broker's query for polling several queues at once, if this claim may be merged with other tables'."""
 
@@ -157,7 +157,7 @@ class Claim(Operation):
 
     async def _lease_one(self, session: Session, candidate: Candidate) -> ClaimResult:
         request = self.search.request
-        alone = ClaimRequest(1, request.held, last_attempt=request.last_attempt)
+        alone = ClaimRequest(1, request.held, last_attempt=request.last_attempt, largest_body=request.largest_body)
         return await self._lease(session, alone, candidate.id)
 
     async def _lease(self, session: Session, request: ClaimRequest, only: Any = None) -> ClaimResult:

@@ -322,7 +322,7 @@ class LeaseLink[R](SqlLink[R]):
             request = request.skipping(self._rows.owed)
         if self._extra is not None:
             first_attempt = self._store.queue.statements.schema.first_attempt
-            request = request._replace(last_attempt=self._extra.last_attempt(first_attempt))
+            request = self._extra.with_caps(request, first_attempt)
         return self._claim_for(request)
 
     def _claim_for(self, request: ClaimRequest) -> Claim:

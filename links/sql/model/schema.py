@@ -195,6 +195,10 @@ class Column:
         """Return a condition that holds if a binary column contains the bytes of a parameter."""
         return f"POSITION(%({name})s IN {self.ref}) > 0"
 
+    def is_longer(self, name: str) -> str:
+        """Return a condition that holds if the column's content is longer than a parameter, which may be NULL."""
+        return f"%({name})s < LENGTH({self.as_content})"
+
     def has_text(self, text: str) -> str:
         """Return a condition that holds if the column contains a constant text without apostrophes or percent signs.
 

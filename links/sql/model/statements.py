@@ -206,8 +206,10 @@ class Statements[S: TableSchema[Any]](ABC):
     index_hint = ""
     claim_lock = " FOR UPDATE SKIP LOCKED"
 
-    def selected(self, *, counted: bool = False) -> list[str]:
+    def selected(self, *, counted: bool = False, is_capped: bool = False) -> list[str]:
         """Return the select list of a claim, which `row` parses. With `counted`, the attempt is already incremented.
+
+        With `is_capped`, a payload that is longer than the parameter `largest_body` is selected as NULL.
 
         Missing roles are left out instead of selected as NULL, because drivers spend more on a column than on a value.
         """
@@ -215,6 +217,9 @@ class Statements[S: TableSchema[Any]](ABC):
         number = self.stored_attempt if counted else self.next_attempt
         attempt = [number] if self.attempt else []
         content = [self.schema[name].as_content for name in (table.payload, table.headers, table.partition_key) if name]
+        if is_capped and table.payload:
+            is_too_large = self.schema[table.payload].is_longer("largest_body")
+            content[0] = f"CASE WHEN {is_too_large} THEN NULL ELSE {content[0]} END"
         content += [column.as_name for column in (self.unique_key, self.member_of) if column]
         if self._looks_for_marks:
             content.append(any_set_is_cancelled(self.spec.set_listing))
@@ -691,9 +696,10 @@ class Statements[S: TableSchema[Any]](ABC):
 
     def sample_parameters(self) -> dict[str, Any]:
         """Return parameters with which any of the statements can be planned, and affects no rows of the queue."""
-        nulls = dict.fromkeys(("id", "group", "to", "token", "until", "attempt", "last_attempt", "delay", "key"))
+        nulls = dict.fromkeys(("id", "group", "to", "token", "until", "attempt", "delay", "key"))
+        no_caps = dict.fromkeys(("last_attempt", "largest_body"))
         next_time = {"moved_key": "", "steps": 0.0, "earliest": 0.0}  # Their columns cannot be NULL.
-        return {**nulls, **next_time, "ids": [], "skip": [], "limit": 0, "lease": 1}
+        return {**nulls, **no_caps, **next_time, "ids": [], "skip": [], "limit": 0, "lease": 1}
 
 
 def key_columns(table: Table[Any]) -> list[str]:

@@ -133,6 +133,11 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
     def _parameters(self, **more: Any) -> Parameters:
         return {"group": self.queue.group, "lease": self.queue.statements.lease.time.offset(self.duration), **more}
 
+    def _claim_parameters(self, request: ClaimRequest, only: Any = None) -> Parameters:
+        return self._parameters(
+            limit=request.limit, skip=request.excluded(), id=only, largest_body=request.largest_body
+        )
+
     @property
     def _no_wait(self) -> bool:
         """Whether writes should give up at once on a lock, because the table has just had a lock timeout."""
@@ -177,7 +182,7 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
         statements = self.queue.statements
         sql = statements.claim if only is None else statements.claim_one
         async with _TwoTrips(session, no_wait=self._no_wait) as trips:
-            (found,) = await trips.read((sql, self._parameters(limit=request.limit, skip=request.excluded(), id=only)))
+            (found,) = await trips.read((sql, self._claim_parameters(request, only)))
             _, rows = await self._commit(trips, [], {}, found, request)
             return rows or []
 
@@ -281,7 +286,7 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
         statements = self.queue.statements
         reads = [self.lock_statement(tokens)]
         if request is not None:
-            reads.append((statements.claim, self._parameters(limit=request.limit, skip=request.excluded())))
+            reads.append((statements.claim, self._claim_parameters(request)))
         async with _TwoTrips(session, no_wait=self._no_wait) as trips:
             locked, *claim = await trips.read(*reads)
             held = {index: tokens[index].id for index in self.locked(locked, tokens)}

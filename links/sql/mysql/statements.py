@@ -434,8 +434,9 @@ class LeaseStatements(MysqlStatements):
                 self.claim_fresh = f"{select} {self._first_in(by_turn, fresh, self.claim_lock)}"
                 self.claim_expired = f"{select} {self._first_in(by_lease, expired, self.claim_lock)}"
 
-        self.claim = f"{select} {self.next_rows(lock=self.claim_lock)}"
-        self.claim_one = f"{select} {self.next_rows(self.id.equals('id'), lock=self.claim_lock)}"
+        capped = f"SELECT {expiry}, {', '.join(self.selected(is_capped=True))}"
+        self.claim = f"{capped} {self.next_rows(lock=self.claim_lock)}"
+        self.claim_one = f"{capped} {self.next_rows(self.id.equals('id'), lock=self.claim_lock)}"
         self.take = self.update(", ".join(filter(None, (until, self.on_lease))))
         self.extend = self.update(until)
         locked = f"FROM {schema.by_key(self.table.id)} WHERE {self.by_ids}{self.claim_lock}"

@@ -152,6 +152,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
             "skip": array(request.excluded()),
             "id": only,
             "last_attempt": request.last_attempt,
+            "largest_body": request.largest_body,
             "wanted": request.limit,
         }
         if only is not None:

@@ -159,6 +159,10 @@ class PostgresColumn(Column):
     def as_name(self) -> str:
         return f"{self.ref}::text"
 
+    def is_longer(self, name: str) -> str:
+        # The first test saves converting JSON to text twice. Unlike length, octet_length need not read a long text.
+        return f"%({name})s::bigint IS NOT NULL AND %({name})s::bigint < octet_length({self.as_content})"
+
     def publishable(self, value: Any) -> Any:
         """Convert a value in the JSON of a delivered row to the JSON that inserts the same value again.
 
@@ -378,9 +382,10 @@ class PostgresStatements(Statements[PostgresSchema]):
         parameters = {"ids": [row.id for row in rows], "new_ids": new_ids, "headers": [row.headers for row in rows]}
         return MoveStatements((), [(sql, parameters)], ())
 
-    def _claimed_columns(self, source: str, attempt: str) -> tuple[str, str]:
+    def _claimed_columns(self, source: str, attempt: str, *, is_capped: bool = False) -> tuple[str, str]:
         """Return the select list for a CTE, in which `c0` is the id, and the list that reads `selected` from it."""
-        inner = [f"{value} AS c{index}" for index, value in enumerate((self.id.ref, *self.selected()))]
+        values = self.id.ref, *self.selected(is_capped=is_capped)
+        inner = [f"{value} AS c{index}" for index, value in enumerate(values)]
         outer = [f"{source}.c{index}" for index in range(1, len(inner))]
         if self.attempt:  # as stored, since a trigger may change it
             outer[1] = attempt
@@ -489,10 +494,9 @@ class LeaseStatements(PostgresStatements):
                 self.claim_keys = self._claim_limited(spec.key_limit, keyless=False)
                 self.claim_keyless = self._claim_limited(spec.key_limit, keyless=True)
 
-        is_capped = self.attempt is not None
-        self.claim = self._lease_rows(self.next_rows(lock=self.claim_lock), is_capped=is_capped, stops_early=True)
+        self.claim = self._lease_rows(self.next_rows(lock=self.claim_lock), is_capped=True, stops_early=True)
         has_id = f"{self.id.ref} = {self.id.bound('id')}"
-        self.claim_one = self._lease_rows(self.next_rows(has_id, lock=self.claim_lock), is_capped=is_capped)
+        self.claim_one = self._lease_rows(self.next_rows(has_id, lock=self.claim_lock), is_capped=True)
         self.lock = f"{self._held('UPDATE')} SELECT n, true FROM held"
         written = f"{lease.ref} <> held.token"  # unless a trigger has undone the change
         if not lease.time.precise:  # a rounded expiry may already be late enough
@@ -622,13 +626,14 @@ class LeaseStatements(PostgresStatements):
     def _lease_rows(self, source: str, *, also: str = "", is_capped: bool = False, stops_early: bool = False) -> str:
         """Lease the rows that `source` locks for `lease` seconds, and return the token and `selected` of each.
 
-        `also` follows the statement's own CTEs. With `is_capped`, a row whose next attempt is above the parameter
-        `last_attempt`, which may be NULL, is returned with that attempt and without a lease. With `stops_early`, no
-        more rows are read or locked than the parameter `wanted` says.
+        `also` follows the statement's own CTEs. With `is_capped`, a row is returned without a lease if its next attempt
+        is above the parameter `last_attempt`, or its payload is longer than `largest_body`. Both may be NULL. With
+        `stops_early`, no more rows are read or locked than the parameter `wanted` says.
         """
         table = self.schema.sql
-        inner, outer = self._claimed_columns("d", "COALESCE(l.attempt, d.c2)" if is_capped else "l.attempt")
-        cap = " WHERE (c2 > %(last_attempt)s::bigint) IS NOT TRUE" if is_capped else ""
+        attempt = "COALESCE(l.attempt, d.c2)" if is_capped else "l.attempt"
+        inner, outer = self._claimed_columns("d", attempt, is_capped=is_capped)
+        cap = f" WHERE {self._within_caps()}" if is_capped else ""
         due = f"SELECT {inner} {source}"
         if stops_early:
             due = f"SELECT * FROM ({due}) AS r LIMIT (SELECT %(wanted)s::bigint)"
@@ -641,6 +646,14 @@ class LeaseStatements(PostgresStatements):
             f"WHERE {self.id.ref} = d.c0 RETURNING d.n, {self._new_token} AS token, {self.stored_attempt} AS attempt)"
             # This has the rows of a LEFT JOIN, but is never a nested loop, however few rows the planner expects.
             f"{also} SELECT l.token, {outer} FROM numbered d FULL JOIN leased l USING (n) ORDER BY n"
+        )
+
+    def _within_caps(self) -> str:
+        """Return a condition for the rows of a capped claim that get a lease. It is on their `_claimed_columns`."""
+        payload = "c3" if self.attempt else "c2"
+        return all_of(
+            "(c2 > %(last_attempt)s::bigint) IS NOT TRUE" if self.attempt else None,
+            f"({payload} IS NOT NULL OR %(largest_body)s::bigint IS NULL)" if self.table.payload else None,
         )
 
     def _held(self, strength: str, condition: str = "") -> str:

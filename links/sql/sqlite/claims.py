@@ -57,9 +57,9 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
         limit = request.limit
         held = request.held
         skipped = request.skipped
+        parameters = {"group": self.queue.group, "id": only, "key": key, "largest_body": request.largest_body}
         while True:  # finitely many are excluded
-            parameters = {"group": self.queue.group, "limit": size, "id": only, "key": key}
-            found = (await session.execute(sql, parameters)).rows
+            found = (await session.execute(sql, {**parameters, "limit": size})).rows
             rows = [row for row in found if row[0] not in held and row[0] not in skipped]
             if len(found) < size or len(rows) >= limit:
                 return rows[:limit]

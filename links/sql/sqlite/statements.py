@@ -322,9 +322,10 @@ class LeaseStatements(SqliteStatements):
                 expired = keys.leased_rows("j", f"{has_key} AND {keys.expired()}")
                 self.claim_fresh = f"{select} {fresh} LIMIT %(limit)s"
                 self.claim_expired = f"{select} {expired} LIMIT %(limit)s"
-        self.claim = self.lock_next
+        capped = f"SELECT {', '.join(self.selected(is_capped=True))}"
+        self.claim = f"{capped} {self.next_rows()}"
+        self.claim_one = f"{capped} {self.next_rows(self.id.equals('id'))}"
         self.lock = self.read_leases
-        self.claim_one = f"SELECT {', '.join(self.selected())} {self.next_rows(self.id.equals('id'))}"
         self.take = schema.update(", ".join(filter(None, (until, self.on_lease))), self.by_ids)
         self.extend = schema.update(until, self._by_token)
 

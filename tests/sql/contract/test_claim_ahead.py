@@ -12,6 +12,7 @@ from actors.calling import brief_waits
 from actors.delivery import claim_ahead
 from actors.errors import HandlerFailed
 from links.sql import SqlBroker, insert, transaction
+from links.sql.leases import claims as lease_claims
 from settlement import FailFast, Policy, RetryAfter, extra_slots
 from tests.faults.schedule import sized, steps
 from tests.support.programs import python
@@ -321,6 +322,33 @@ async def test_large_bodies_take_fewer_slots(site):
     async with worker.open() as runtime:
         await runtime.wait_for("work", acked=60, within=PATIENCE)
     assert 1 < most <= 1 + extra_slots.MOST_BYTES // size
+
+
+@on_every_database
+async def test_large_bodies_that_follow_small_ones_are_not_fetched_together(site, monkeypatch):
+    monkeypatch.setattr(extra_slots, "MOST_BYTES", 10_000)
+    job = Job("work", str)
+    messages = [f"{number}".ljust(20_000 if 200 <= number < 230 or number == 300 else 1) for number in range(COUNT)]
+    app, calls, batches = new_app(site), [], []
+    make_result = lease_claims.leased
+
+    def leased(found, limit):
+        batches.append([len(row.payload) for row in found])
+        return make_result(found, limit)
+
+    monkeypatch.setattr(lease_claims, "leased", leased)
+
+    @app.handle(job)
+    async def work(delivery):
+        calls.append((delivery.message, delivery.attempt))
+
+    async with app.open(consume=False, create=True):
+        await app.publish_many(job, messages)
+    async with app.open() as runtime:
+        await runtime.wait_for("work", acked=COUNT, within=PATIENCE)
+    assert calls == [(message, 1) for message in messages]
+    assert max(map(len, batches)) >= FULL
+    assert max(map(sum, batches)) < 50_000
 
 
 WITHOUT_EXTRA_SLOTS = {

@@ -75,7 +75,7 @@ def pages(database: str, statement: str, values: dict[str, Any]) -> int:
 
 async def page_counts(database: str, queue: Table[bytes]) -> dict[str, int]:
     """Return the page counts for claims, settlements and lease renewal."""
-    claim = {"group": None, "skip": [], "limit": 1, "lease": 60.0, "last_attempt": None}
+    claim = {"group": None, "skip": [], "limit": 1, "lease": 60.0, "last_attempt": None, "largest_body": None}
     async with open_store(database, queue, Lease(60.0) if queue.locked_until else RowLock()) as (store, session):
         statements = store.queue.statements
         if queue.locked_until is None:

@@ -73,6 +73,7 @@ def test_a_check_that_raced_with_a_schema_change_is_not_reused(tmp_path: Path) -
 
 UPDATE = "UPDATE OR ABORT `jobs` AS j SET"
 UNLEASED = "(`lease` IS NULL OR `lease` <= %(now_REAL)s)"
+BODY = "CASE WHEN %(largest_body)s < LENGTH(j.`body`) THEN NULL ELSE j.`body` END"
 SAME_LEASE = "WHERE `id` = %(id)s AND `lease` = %(token)s"
 STILL_HELD = f"{SAME_LEASE} AND `tries` IS %(attempt)s"
 
@@ -80,7 +81,7 @@ STILL_HELD = f"{SAME_LEASE} AND `tries` IS %(attempt)s"
 def test_the_claim_filters_and_orders_by_every_configured_role(build: Build) -> None:
     statements = build(EVERY_ROLE)
     assert statements.claim == (
-        "SELECT j.`id`, COALESCE(NULLIF(j.`tries`, 0), 1) + 1, j.`body`, j.`heads`, j.`lane` FROM `jobs` AS j "
+        f"SELECT j.`id`, COALESCE(NULLIF(j.`tries`, 0), 1) + 1, {BODY}, j.`heads`, j.`lane` FROM `jobs` AS j "
         f"WHERE `grp` = %(group)s AND `done` IS NULL AND `due` <= %(now_REAL)s AND {UNLEASED} "
         "ORDER BY j.`prio`, j.`due`, j.`id` LIMIT %(limit)s"
     )
@@ -100,7 +101,7 @@ def test_nullable_columns_are_left_out_of_order_by(build: Build) -> None:
 def test_the_claim_omits_conditions_for_absent_roles(build: Build) -> None:
     statements = build(MINIMAL)
     assert statements.claim == (
-        f"SELECT j.`id`, j.`body` FROM `jobs` AS j WHERE 1 = 1 AND {UNLEASED} ORDER BY j.`id` LIMIT %(limit)s"
+        f"SELECT j.`id`, {BODY} FROM `jobs` AS j WHERE 1 = 1 AND {UNLEASED} ORDER BY j.`id` LIMIT %(limit)s"
     )
     assert statements.take == f"{UPDATE} `lease` = %(until)s WHERE `id` = %(ids)s"
 
