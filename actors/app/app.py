@@ -304,8 +304,9 @@ class App[S]:
             claim_ahead: Whether a worker in a database may hold up to 63 jobs more than its concurrency, so that
                 quick handlers need not wait for each commit. It holds only as many as they finish in a few round trips,
                 and returns those that wait for over 0.2 s. A crash can repeat the ones that had finished. By default
-                it may, unless `max_attempts` is 1. This has no effect on batches, ordered or fair jobs and job sets,
-                nor with a limit, `rate`, `breaker`, `serial_by`, `isolate_crashes=False`, or a source's own `limit`.
+                it may, unless `max_attempts` is 1, where two crashes could make a dead letter of a job that has never
+                started. This has no effect on batches, ordered or fair jobs and job sets, nor with a limit, `rate`,
+                `breaker`, `serial_by`, `isolate_crashes=False`, or a source's own `limit`.
             middleware: Async functions `(call_next, delivery)` that wrap the handler, outermost first. One that
                 returns None passes on the handler's outcome or exception. They run on the app's event loop. If a
                 call is cancelled while a `def` handler runs, `call_next` waits for the thread, and still returns its
