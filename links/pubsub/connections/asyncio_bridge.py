@@ -227,8 +227,12 @@ async def open_bridge(close_timeout: float) -> AsyncGenerator[AsyncioBridge]:
 
 def _report(loop: asyncio.AbstractEventLoop, context: Mapping[str, Any]) -> None:  # noqa: ARG001 -- asyncio calls it
     """Log an unhandled error of one of gRPC's tasks. asyncio's own report would not say which loop it is."""
+    error = context.get("exception")
+    # gRPC's poller passes the late end of a call to the loop that made it. If that has closed, nothing awaits the call.
+    if isinstance(error, RuntimeError) and str(error) == "Event loop is closed":
+        return
     log.warning(
         "unhandled error on the asyncio loop of links.pubsub (the loop keeps running): %s",
         context.get("message"),
-        exc_info=context.get("exception"),
+        exc_info=error,
     )

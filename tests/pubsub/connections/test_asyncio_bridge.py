@@ -89,6 +89,17 @@ async def test_a_failed_thread_wakes_its_callers(caplog: pytest.LogCaptureFixtur
     assert "has failed" in caplog.text
 
 
+async def test_errors_on_the_loop_are_logged_unless_they_come_from_an_earlier_loop(caplog):
+    """gRPC's poller makes the first call when an operation of a broker that has closed ends late."""
+    async with open_bridge(PATIENCE) as earlier:
+        pass
+    async with open_bridge(PATIENCE) as bridge:
+        bridge.notify_asyncio(earlier.loop.call_soon_threadsafe, print)
+        bridge.notify_asyncio(math.sqrt, -1)
+        await bridge.run(asyncio.sleep(0))
+    assert [each.exc_info[0] for each in caplog.records] == [ValueError]
+
+
 @pytest.mark.servers
 async def test_state_is_touched_only_by_the_thread_that_owns_it(
     embedded: EmbeddedPubSub, address: str, monkeypatch: pytest.MonkeyPatch
