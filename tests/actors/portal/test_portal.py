@@ -268,7 +268,7 @@ def test_a_call_that_a_blocked_loop_never_began_uses_no_attempt(broker, ending, 
     ) == ([], [1])
 
 
-@pytest.mark.parametrize(("noticeable", "is_reported"), [(0.001, True), (1000, False)])
+@pytest.mark.parametrize(("noticeable", "is_reported"), [(0, True), (1000, False)])
 def test_a_call_that_is_cancelled_before_it_begins_blames_the_loop_only_after_a_wait(
     broker, noticeable, is_reported, monkeypatch
 ):
