@@ -90,7 +90,7 @@ async def test_a_failed_thread_wakes_its_callers(caplog: pytest.LogCaptureFixtur
 
 
 async def test_errors_on_the_loop_are_logged_unless_they_come_from_an_earlier_loop(caplog):
-    """gRPC's poller makes the first call when an operation of a broker that has closed ends late."""
+    """The first call is the one that gRPC's poller makes when an operation of a closed broker ends late."""
     async with open_bridge(PATIENCE) as earlier:
         pass
     async with open_bridge(PATIENCE) as bridge:
