@@ -125,6 +125,7 @@ async def doomed_worker(app, url):
     assert process.returncode == -9
 
 
+@pytest.mark.costly
 async def test_nothing_is_lost(server, clock, monkeypatch, caplog, request):
     async with server as url:
         monkeypatch.setenv("SHIPPING_BROKER", url)

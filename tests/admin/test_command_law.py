@@ -459,6 +459,7 @@ def on(*names, long=()):
 each_command = pytest.mark.parametrize("name", CHANGING)
 
 
+@pytest.mark.costly
 @on(long=SERVERS)
 @each_command
 def test_each_form_of_each_option(shop, name):

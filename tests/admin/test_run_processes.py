@@ -163,6 +163,7 @@ STOPS = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("stop", STOPS)
 def test_one_signal_drains_every_worker(stop):
     with running("--processes 2 --grace 600") as command:
@@ -178,6 +179,7 @@ def test_one_signal_drains_every_worker(stop):
     assert sorted(labels) == ["0", "1"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("stop", "code"), [("SIGTERM", 143), ("Ctrl-C", 130)])
 def test_the_second_signal_cancels_and_the_third_exits_even_with_a_frozen_worker(stop, code):
     save(BLOCKING)
@@ -220,6 +222,7 @@ def test_workers_drain_when_their_parent_is_killed(options, count):
     assert Path("out").read_text().count("1 acked") == count
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_workers_that_are_still_importing_end_with_their_parent(number):
     save("wait_for('never')")
@@ -266,6 +269,7 @@ def test_a_port_that_is_taken_ends_the_command_before_any_worker_starts():
     assert not records("imports")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("source", "cause", "code"),
     [("raise KeyError('no_setting')", "no_setting", 2), (ASYNC.replace("ORDERS", "Job('lost', int)"), "lost", 3)],
@@ -322,6 +326,7 @@ async def ship(delivery):
 """
 
 
+@pytest.mark.long
 def test_long_lines_stay_whole_in_a_pipe_and_name_their_worker():
     save(NOISY)
     streams = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
@@ -350,6 +355,7 @@ def test_a_breakpoint_reads_the_commands_input(monkeypatch):
 # --- reloading
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("count", "stop"), [(1, "Ctrl-C"), (2, "SIGTERM")])
 def test_a_reload_uses_no_attempt_and_leaves_no_process(count, stop):
     with running(f"--reload --processes {count}") as command:

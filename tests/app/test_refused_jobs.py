@@ -96,6 +96,7 @@ def test_a_refused_connection_gets_no_advice():
     assert advice_of("worker:app") is None
 
 
+@pytest.mark.costly
 @pytest.mark.servers
 @pytest.mark.parametrize("loop", ["trio", "asyncio"])
 def test_the_advice_starts_the_other_jobs_even_if_the_refused_one_has_a_schedule(loop, monkeypatch):

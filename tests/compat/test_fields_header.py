@@ -56,6 +56,7 @@ class Update(pydantic.BaseModel):
     email: str | None = None
 
 
+@pytest.mark.costly
 @pytest.mark.servers
 @pytest.mark.slow
 @pytest.mark.parametrize(

@@ -94,6 +94,7 @@ async def run_what_check_prints(backend, subscription):
     assert await check(subscription) == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("shape", ["plain", "priorities", "row locks"])
 async def test_a_fifo_table_becomes_an_ordered_one(backend, shape):
     if shape == "row locks" and backend.sqlite:
@@ -139,6 +140,7 @@ async def test_a_fifo_table_becomes_an_ordered_one(backend, shape):
     assert backend.run("SELECT queue, body FROM payments") == [("dead", b"0")]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("id_type", "ids"),
     [("integer", [-1, -2, -3]), ("integer", [1, 2, 3]), ("text", ["order 1", "order 2", "order 3"])],

@@ -155,6 +155,7 @@ async def test_claims_delays_and_attempts_carry_across_versions(backend: Backend
     assert backend.rows() == []
 
 
+@pytest.mark.costly
 @each_order
 @on(variants("advisory", on=SERVERS, long=()))
 def test_an_advisory_key_excludes_the_other_version(backend: Backend, workers: list[WorkerProcess]) -> None:
@@ -190,6 +191,7 @@ def test_sqlite_advisory_locks_refuse_the_second_process(backend: Backend, worke
     assert second.next() == ["a", 2]
 
 
+@pytest.mark.costly
 @each_order
 @on(variants("lease", long=()))
 def test_only_one_version_republishes_at_a_time(backend: Backend, workers: list[WorkerProcess]) -> None:
@@ -259,6 +261,7 @@ def test_the_other_version_sends_a_stored_delay_only_to_its_broker(
     assert second.next() == ["a", 2]
 
 
+@pytest.mark.costly
 @each_order
 @on_sqlite_and_postgres
 @pytest.mark.parametrize("source", ["memory", "table"])
@@ -324,6 +327,7 @@ def test_a_key_of_an_ordered_table_excludes_the_other_version(backend: Backend, 
     assert second.next() == ["a2", 1]
 
 
+@pytest.mark.costly
 @each_order
 @on_sqlite
 async def test_both_versions_publish_each_tick_once(backend: Backend, workers: list[WorkerProcess]) -> None:

@@ -71,6 +71,7 @@ def numbered(group, count=3):
     return [f"{group}-{number}" for number in range(count)]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("transport", [pytest.param(name, marks=TRANSPORTS[name]) for name in BROKERS])
 async def test_each_version_finishes_what_the_other_has_delayed(transport, server, tmp_path):  # noqa: F811
     """A message fails until it reaches the version that it is for. One that is for both fails on its first attempt."""

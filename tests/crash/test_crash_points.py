@@ -63,6 +63,7 @@ def test_job_sets_take_the_same_path_in_every_run(project):
     assert [each.outcome for each in results.values()] == ["passed", "passed"], results
 
 
+@pytest.mark.long
 def test_a_crash_ends_the_lifespan_without_its_clean_up(project):
     results = run_pytest(project, "test_lifespans.py")
 
@@ -74,6 +75,7 @@ def test_a_crash_ends_the_lifespan_without_its_clean_up(project):
             assert ("FileExistsError" if "start_twice" in name else "assert (") in result.text
 
 
+@pytest.mark.long
 def test_a_crash_forgets_the_variables_of_the_application_but_not_of_the_test(project):
     results = run_pytest(project, "test_memory.py")
 
@@ -92,6 +94,7 @@ def test_every_pass_of_a_loop_is_tried_or_reported(project, which):
     assert {each.outcome for each in results.values()} == {"passed"}, results
 
 
+@pytest.mark.long
 def test_a_crash_keeps_the_progress_of_a_tracked_job_but_not_its_result(project):
     results = run_pytest(project, "test_tracked.py")
 

@@ -26,6 +26,7 @@ with worker():
 """
 
 
+@pytest.mark.costly
 @on_databases()
 def test_the_pages(project, tmp_path):
     project.environment |= {"TEST_FILE": str(tmp_path / "test.sqlite3"), "SECOND_BACKEND": str(tmp_path / "other")}
@@ -77,6 +78,7 @@ async def log_in(tab, url):
     return await follow(tab, "[type=submit]")
 
 
+@pytest.mark.long
 @pytest.mark.sqlite
 async def test_an_operator_retries_cancels_and_deletes_in_a_browser(project, tmp_path):
     project.manage("migrate", SETTINGS)

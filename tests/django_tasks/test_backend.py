@@ -24,7 +24,7 @@ def run_with_workers(project, name):
     assert "Ran 1 test" in project.manage("test", f"test_with_workers.WithWorkers.{name}", "--noinput")
 
 
-@pytest.mark.every_case
+@pytest.mark.costly
 @on_databases()
 def test_djangos_runner_runs_tasks_inside_a_test_case(project):
     assert "\nOK" in project.manage("test", "shop", "--noinput")
@@ -46,6 +46,7 @@ def test_with_workers(project, name):
     run_with_workers(project, name)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name",
     [
@@ -62,6 +63,7 @@ def test_with_workers_in_an_outage(project):
     run_with_workers(project, "test_an_outage_fails_only_the_tasks_that_meet_it")
 
 
+@pytest.mark.costly
 @on_databases()
 def test_migrate_creates_the_tables_that_are_missing_and_until_then_errors_say_so(project):
     use = """
@@ -88,6 +90,7 @@ for call in (note.using(queue_name="new").enqueue, backend.get_result):
     assert project.shell(statuses) == "READY READY\n"
 
 
+@pytest.mark.long
 def test_the_tasks_can_be_in_a_second_database(project, tmp_path):
     files = {alias: str(tmp_path / f"{alias}.sqlite3") for alias in ("default", "queue")}
     entry = {

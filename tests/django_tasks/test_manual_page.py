@@ -66,6 +66,7 @@ def test_the_page_leads_to_tasks_that_run_and_a_test_that_passes(site):
     assert count(site, "shop_order WHERE shipped") == 20
 
 
+@pytest.mark.long
 def test_an_app_of_ones_own_enqueues_on_a_schedule(site):
     worker = site.folder / "worker.py"
     worker.write_text(worker.read_text().replace("3600", "1"))

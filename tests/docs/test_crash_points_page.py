@@ -32,6 +32,7 @@ CHARGE = "        await bank.charge(order)\n"
 MARK = "        await bank.mark_paid(order)\n"
 
 
+@pytest.mark.long
 def test_only_the_idempotency_key_passes(tmp_path, monkeypatch):
     page = (ROOT / "docs" / "crash-points.md").read_text()
     handler, test, report, with_key = re.findall(r"```\w+\n(.*?)```", page, re.DOTALL)

@@ -51,6 +51,7 @@ def test_the_manifest_is_consistent():
     assert MANIFEST["spec"]["selector"]["matchLabels"] == MANIFEST["spec"]["template"]["metadata"]["labels"]
 
 
+@pytest.mark.costly
 @pytest.mark.sqlite
 @pytest.mark.servers
 @pytest.mark.parametrize("manager", COMMANDS)

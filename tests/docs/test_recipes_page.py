@@ -150,6 +150,7 @@ class LeavingRows(TransactionTestCase):
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("runners", [RUNNERS, pytest.param(PARALLEL_RUNNERS, marks=pytest.mark.long)])
 def test_the_recipes_test_passes_and_leaves_the_development_jobs_alone(runners, connection, tmp_path, monkeypatch):
     place_twelve_orders(tmp_path, connection, monkeypatch)

@@ -10,6 +10,7 @@ from tests.support.programs import ROOT, python
 pytestmark = [pytest.mark.servers, pytest.mark.sqlite]
 
 
+@pytest.mark.long
 def test_each_document_is_charged_for_once_despite_a_kill_and_a_cancellation(tmp_path):
     log = tmp_path / "workers.log"
     result = python(tmp_path, ROOT / "examples" / "documents.py", "--log", log)

@@ -63,6 +63,7 @@ def test_a_second_file_still_balances(tmp_path: Path) -> None:
     assert "3 lines in this file and earlier ones = 2 rows finished + 1 rows dead" in output
 
 
+@pytest.mark.long
 def test_invalid_lines_of_two_files_are_both_kept(tmp_path: Path) -> None:
     for content in ("first", "second", "second"):
         output = run("orders", tmp_path, "--folder", tmp_path, content=content)

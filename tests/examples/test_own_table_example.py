@@ -33,6 +33,7 @@ async def run(*command: str | Path) -> tuple[int, str, str]:
     return done.returncode, done.stdout.decode(), done.stderr.decode()
 
 
+@pytest.mark.long
 async def test_every_committed_order_is_shipped_once_and_the_schema_is_removed(database: str) -> None:
     code, output, errors = await run(EXAMPLE, "--url", database)
     assert code == 0, output + errors

@@ -49,6 +49,7 @@ async def test_the_ledger_balances_on_the_embedded_server() -> None:
     assert output.splitlines()[-1] == "ledger balances"
 
 
+@pytest.mark.long
 async def test_unsent_acknowledgements_are_detected() -> None:
     """Every seventh acknowledge call is skipped, so those messages stay on the server."""
     code, output = await run("-c", WITH_BUG.format(root=str(ROOT)))

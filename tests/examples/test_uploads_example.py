@@ -84,6 +84,7 @@ def test_a_text_has_one_count_however_it_is_saved_or_named(quick):
     quick.wait_until_no_file_is_left()
 
 
+@pytest.mark.long
 def test_a_file_that_cannot_be_counted_fails_with_its_cause(quick):
     causes = {
         b"": "empty",
@@ -98,12 +99,14 @@ def test_a_file_that_cannot_be_counted_fails_with_its_cause(quick):
     quick.wait_until_no_file_is_left()
 
 
+@pytest.mark.long
 def test_the_largest_file_is_counted_and_a_larger_one_is_refused(quick):
     assert quick.ending(quick.upload(b"a" * 10**7))["result"]["words"] == 1
     assert quick.client.post("/uploads?name=a", content=b"a" * (10**7 + 1)).status_code == 413
     quick.wait_until_no_file_is_left()
 
 
+@pytest.mark.long
 def test_an_upload_that_breaks_off_leaves_no_file(quick):
     quick.wait_until_no_file_is_left()
     with socket.create_connection(("127.0.0.1", quick.client.base_url.port)) as connection:
@@ -112,6 +115,7 @@ def test_an_upload_that_breaks_off_leaves_no_file(quick):
     quick.wait_until_no_file_is_left()
 
 
+@pytest.mark.long
 def test_a_wrong_ticket_is_not_found(quick):
     for ticket in ("nonsense", uuid.uuid4()):
         assert quick.client.get(f"/uploads/{ticket}").status_code == 404

@@ -87,6 +87,7 @@ def test_sqlite(environment, tmp_path):
     environment.check_example("orders")
 
 
+@pytest.mark.long
 @pytest.mark.memory
 def test_command(environment, tmp_path):
     (tmp_path / "shop.py").write_text(

@@ -93,6 +93,7 @@ async def check_that_only_a_new_set_runs(app, server, fleet, since):
     assert [server.dead_letters(job) for job in JOBS] == [0, 0, 0]
 
 
+@pytest.mark.costly
 @on_databases("roles", MIXED, *((role,) * 3 for role in WAYS))
 async def test_nothing_of_a_set_runs_after_cancel_however_its_members_publish(app, server, roles, tmp_path):
     def has_grown_in_every_way():
@@ -121,6 +122,7 @@ async def test_nothing_of_a_set_runs_after_cancel_however_its_members_publish(ap
         assert [each for each in fleet.records("started") if each["message"] == NEVER] == []
 
 
+@pytest.mark.long
 @on_databases("point", *growing_sets.KILLS)
 async def test_a_large_set_whose_canceller_is_killed_leaves_nothing_to_run(app, server, point, tmp_path):
     jobs = [(PART, PLAIN, {"member_of": ALBUM}), (CLOSE, PLAIN, {"after": ALBUM})]

@@ -93,6 +93,7 @@ class Trouble:
         return {each if isinstance(each, str) else each["name"] for each in messages}
 
 
+@pytest.mark.costly
 @on_every_transport(long=["rabbitmq 4.2 quorum", "rabbitmq 4.2 classic"])
 @pytest.mark.parametrize("kind", [JOB, SUBSCRIPTION, WITH_DEAD_LETTERS])
 async def test_each_confirmed_message_is_handled_or_dead_or_still_with_its_broker(kind, server, tmp_path):

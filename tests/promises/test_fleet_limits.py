@@ -65,6 +65,7 @@ async def test_two_workers_keep_to_a_limit_and_to_its_slow_down(server, shop, tm
     assert len(attempts) == 16
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @on_every_transport()
 async def test_a_job_that_waits_for_a_limit_uses_no_attempt_in_five_kills(transport, server, shop, tmp_path):

@@ -117,6 +117,7 @@ async def scene_on(transport, server, **options):
         yield Scene(server, worker, network)
 
 
+@pytest.mark.costly
 @cases(unreachable=[*SERVERS, "pubsub"], refused=[*DATABASES, "pubsub"])
 async def test_a_fault_within_the_lease_repeats_no_job_and_uses_no_attempt(transport, fault, server):
     async with scene_on(transport, server, lease=LONG_LEASE) as scene:
@@ -130,6 +131,7 @@ async def test_a_fault_within_the_lease_repeats_no_job_and_uses_no_attempt(trans
     scene.check_that_each_finished_once(OUTLASTS, ENDS_DURING, QUICK)
 
 
+@pytest.mark.costly
 @cases(unreachable=SERVERS, refused=["sqlite"])  # Pub/Sub redelivers a message as soon as its lease has ended
 async def test_a_fault_beyond_the_lease_repeats_no_finished_job_and_uses_no_attempt(transport, fault, server):
     async with scene_on(transport, server, lease=SHORT_LEASE) as scene:
@@ -145,6 +147,7 @@ async def test_a_fault_beyond_the_lease_repeats_no_finished_job_and_uses_no_atte
     scene.check_that_each_finished_once(OUTLASTS, ENDS_DURING, QUICK)
 
 
+@pytest.mark.costly
 @cases(queue=DATABASES, dead_letters=["postgres", "sqlite"])
 async def test_a_dropped_table_stops_only_its_own_job(transport, fault, server):
     async with scene_on(transport, server, lease=LONG_LEASE, outage_timeout=OUTAGE_TIMEOUT) as scene:

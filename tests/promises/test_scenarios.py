@@ -113,6 +113,7 @@ async def work_off(server, shop, some_tasks):
     assert sorted(shop.journal.subjects("finished")) == sorted(names(some_tasks))
 
 
+@pytest.mark.long
 @on_every_transport()
 async def test_ten_deploys_during_a_backlog_of_slow_jobs(server, shop, monkeypatch):
     """Afterwards each job fails once, which shows that the deploys have left it more than a last attempt."""
@@ -154,6 +155,7 @@ async def process_manager(server, shop):
                 await manager.wait()
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 @on_every_transport(long=["pubsub"])  # it takes 25 crashes, and half of them follow a pause of the library's
 async def test_one_job_that_kills_its_process_among_a_hundred(transport, server, shop):
@@ -202,7 +204,7 @@ async def test_one_job_that_kills_its_process_among_a_hundred(transport, server,
         assert letter.failure.error_type == "HandlerCrashed"
 
 
-@pytest.mark.costly
+@pytest.mark.long
 @pytest.mark.parametrize("count", [pytest.param(None, id="fewer"), pytest.param(5000, marks=pytest.mark.long)])
 @on_every_transport()
 async def test_five_thousand_failing_jobs_ahead_of_healthy_ones(transport, server, shop, monkeypatch, caplog, *, count):
@@ -248,6 +250,7 @@ def early_retries(shop, task):
     return [later for earlier, later in pairs if earlier.failed and later.started < earlier.failed + wait]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("grace", [{"pubsub": PATIENCE}], ids=["grace"], indirect=True)
 @on_every_transport()
 async def test_ten_deploys_while_retries_and_delayed_jobs_wait(transport, server, shop, monkeypatch, caplog):

@@ -190,6 +190,7 @@ def test_every_flush_removes_the_inserted_jobs(tmp_path):
     assert "Ran 6 tests" in run_tests(tmp_path, "test_shipping")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("package", ["", "import worker"], ids=["broker of the tests", "broker of an installed app"])
 def test_parallel_workers_that_are_not_forked_use_their_own_files(tmp_path, package):
     assert "Ran 6 tests" in run_tests(tmp_path, "test_shipping", "--parallel=2", files={"shop/__init__.py": package})

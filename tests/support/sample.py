@@ -1,8 +1,8 @@
 """Choose the cases of each test that a plain `tests/run` has time for. The choice is the same in every run.
 
 Only tests that are marked `servers` or `slow` lose cases. Such a test still runs on each transport, and there with each
-value of each parameter, except that the SQL databases share the values and the claim strategies between them. MariaDB
-and MySQL stand in for each other, except in the tests of their dialect.
+value of each parameter, except that the SQL databases share the values and the claim strategies between them.
+PostgreSQL, MariaDB and MySQL stand in for each other, except in the tests of one dialect.
 
 A test that is marked `costly` has one case on each transport, where all SQL databases count as one transport. A test
 that is marked `every_case` loses nothing. If a test has both markers, `costly` decides.
@@ -14,15 +14,15 @@ from collections import defaultdict
 
 TRANSPORTS = ("memory", "sqlite", "amqp", "postgres", "mysql", "pubsub")
 _SQL = ("sqlite", "postgres", "mysql")
-_BACKEND = re.compile(r"(sqlite|postgres|mariadb|mysql) (lease|tables|row lock|advisory)")
-_MARIADB = re.compile(r"^mariadb(?= |$)")
+_BACKEND = re.compile(r"(sqlite|server|mariadb|mysql) (lease|tables|row lock|advisory)")
+_SQL_SERVER = re.compile(r"^(postgres|mariadb|mysql)(?= |$)")
 _MYSQL_DIALECT = "tests/sql/mysql/"
 
 
 def needs(transports, parameters):
     """Return what a case contributes. The chosen cases of a test must together contribute as much as all of them."""
     place = frozenset("sql" if name in _SQL else name for name in transports)
-    found = {("transports", transports), ("place", place)}
+    found = {("transports", frozenset(_SQL_SERVER.sub("server", name) for name in transports)), ("place", place)}
     for name, value in parameters.items():
         if isinstance(value, str) and (backend := _BACKEND.match(value)):
             found |= {("server", backend[1]), ("strategy", backend[2])}
@@ -32,11 +32,11 @@ def needs(transports, parameters):
 
 
 def parameters_of(item):
-    """Return the parameters of a pytest item, with MariaDB called MySQL where one stands in for the other."""
+    """Return the parameters of a pytest item, with one name for the SQL servers that stand in for each other."""
     if item.nodeid.startswith(_MYSQL_DIALECT):
         return item.callspec.params
     return {
-        name: _MARIADB.sub("mysql", value) if isinstance(value, str) else value
+        name: _SQL_SERVER.sub("server", value) if isinstance(value, str) else value
         for name, value in item.callspec.params.items()
     }
 

@@ -81,7 +81,7 @@ def backends(*words: str, long: Sequence[str] = ("mysql",)) -> pytest.MarkDecora
 
     Those whose name contains a word in `long` run only under `--long`. By default that is MySQL, for which
     MariaDB stands in: "mysql" does not match it. Pass `long=()` if the two may differ in what the test checks. A plain
-    `tests/run` still runs only one of them, unless the test is marked `every_case`.
+    `tests/run` still runs only one of the servers, unless the test is marked `every_case`.
     """
     selected = _select(words or [""], long)
     return pytest.mark.parametrize("variant", [pytest.param(name, marks=marks) for name, marks in selected])

@@ -26,12 +26,9 @@ def chosen(*marks, name="test"):
     return {case for case, item in items.items() if item.nodeid not in unwanted}
 
 
-def test_each_server_strategy_and_value_remains_and_quick_cases_all_do():
-    on_servers = {(*name.split(" ", 1), outcome) for name, outcome in chosen() if "sqlite" not in name}
-    servers, strategies, _ = map(set, zip(*on_servers, strict=True))
-    assert len(on_servers) == 2
-    assert servers in ({"postgres", "mariadb"}, {"postgres", "mysql"})
-    assert "row lock" in strategies, "SQLite has the other strategies, and all values"
+def test_a_server_and_each_strategy_and_value_remain_and_quick_cases_all_do():
+    (on_a_server,) = [name for name, _ in chosen() if "sqlite" not in name]
+    assert on_a_server.endswith("row lock"), "SQLite has the other strategies, and all values"
     assert chosen() >= {*product(("sqlite lease", "sqlite advisory"), OUTCOMES)}
 
 

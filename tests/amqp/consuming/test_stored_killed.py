@@ -106,6 +106,7 @@ async def test_kill_at_any_step_loses_nothing(
     report_measurement(f"kill point {POINTS[point - 1]!r}: {len(handled) - 24} duplicates in addition to 24 calls")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["Stored", "Copies"])
 async def test_kill_with_two_hundred_waiting_messages(
     embedded_server: tuple[EmbeddedBroker, str], tmp_path: Path, report_measurement: Callable[[str], None], kind: str

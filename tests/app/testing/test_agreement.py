@@ -160,7 +160,7 @@ def test_two_jobs_share_ids_in_a_test_as_they_do_in_a_database(tmp_path):
     assert ids_on(None) == ids_on(SqlBroker(f"sqlite:///{tmp_path}/test.db")) == ["1", "1"]
 
 
-@pytest.mark.every_case
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in (2, 3))])
 async def test_a_test_and_the_real_broker_agree(server, prefix, seed):
     random = Random(seed)  # noqa: S311 -- reproducible

@@ -408,6 +408,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.costly
 @on_every_database
 @pytest.mark.parametrize("attempts", [2, 1], ids=["first attempt", "last attempt"])
 def test_a_job_that_kills_its_workers_is_the_only_dead_letter(site, tmp_path, attempts):

@@ -70,6 +70,7 @@ def test_keys_show_no_overlap_and_no_reordering(site, tmp_path, keys):
     assert site.bodies("dead_work") == []
 
 
+@pytest.mark.long
 def test_no_tick_is_published_twice(site, tmp_path):
     trio.run(site.create, WORK)
     journal, rows = tmp_path / "journal", defaultdict(set)

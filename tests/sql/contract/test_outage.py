@@ -157,6 +157,7 @@ async def count_connection_attempts(url: str, seconds: float) -> int:
     return count
 
 
+@pytest.mark.costly
 async def test_a_service_recovers_after_the_server_stops_or_crashes(
     server: PrivateServer, caplog: pytest.LogCaptureFixture
 ) -> None:

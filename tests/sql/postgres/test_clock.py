@@ -32,7 +32,7 @@ async def assert_clock_ahead(child: Child, report_measurement: Callable[[str], N
         report_measurement("libfaketime is not installed, so only Python's time module was shifted")
 
 
-@pytest.mark.costly
+@pytest.mark.long
 @pytest.mark.parametrize("lease", [30.0, None], ids=["lease", "row lock"])
 async def test_a_clock_ten_minutes_ahead_claims_nothing_early(
     lease: float | None, database: str, tmp_path: Path, report_measurement: Callable[[str], None]
@@ -74,6 +74,7 @@ async def test_a_clock_ten_minutes_ahead_steals_no_lease(
             assert (ledger["acked"], ledger["superseded"]) == (2, 0)
 
 
+@pytest.mark.long
 async def test_a_consumer_with_a_clock_ahead_keeps_its_lease(
     database: str, tmp_path: Path, report_measurement: Callable[[str], None]
 ) -> None:

@@ -22,6 +22,7 @@ def ports():
         yield ",".join(str(urlsplit(each.url).port) for each in (first, second))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("hosts_in", ["url", "environment", "service"])
 @pytest.mark.parametrize("any_in", [None, "url", "environment", "service"])
 async def test_the_default_is_read_write(hosts_in, any_in, ports, tmp_path, monkeypatch):
