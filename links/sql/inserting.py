@@ -301,7 +301,7 @@ def _named(result: Any, function: str) -> Any:
     """Make Python's warning about a missing `await` name the function that the application has called."""
     if isinstance(result, CoroutineType):
         result.__qualname__ = f"links.sql.{function}"
-    return result
+    return result  # pyright: ignore[reportUnknownVariableType] -- a coroutine of any type
 
 
 @overload

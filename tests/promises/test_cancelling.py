@@ -230,7 +230,7 @@ async def test_cancelling_waits_for_a_publish_that_a_member_was_cancelled_in(app
         sessions = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database()"
         return server.backend.run(f"{sessions} AND wait_event IN ('advisory', 'PgSleep')")
 
-    async def hold_up_the_commit(task_status):
+    async def hold_up_the_commit(task_status):  # noqa: ASYNC114 -- it is started only below
         """Keep the trigger's delay from passing before the cancellation is stored."""
         with server.backend.other_transaction() as run:
             run("SELECT pg_advisory_xact_lock(1)")
