@@ -505,7 +505,8 @@ class Link[R](ABC):
         The SQL links roll back the handler's transaction here, and the Pub/Sub link restarts `max_lease`.
 
         Args:
-            received: A delivery whose plan has steps to run before the settlement.
+            received: A delivery whose plan has steps to run before the settlement, or one whose handler has a
+                transaction when the session is cancelled.
         """
 
     def will_handle_again(self, received: Received[R]) -> None:

@@ -106,6 +106,16 @@ class InFlight:
         for received in deliveries:
             received.interrupted = True
 
+    def abort_transactions(self) -> None:
+        """Have the link roll back the handlers' transactions that a cancelled or failed session will never commit.
+
+        Closing the link does that too. But it comes after the settlements that are being sent, which may be waiting for
+        the locks of these transactions, as every write does on SQLite.
+        """
+        for received in self.unsent():
+            if received.commits:
+                self._link.settlement_deferred(received)
+
     def hand_over(self, received: Received[Any], holder: Holder) -> bool:
         """Give a delivery to another holder. Return False if it has been revoked."""
         if received not in self._states:

@@ -434,7 +434,11 @@ class LinkActor:
         )
 
         async def run_workers() -> None:
-            await self._pool.run(context, min(self._size, self._limit))  # a larger batch could never fill
+            try:
+                await self._pool.run(context, min(self._size, self._limit))  # a larger batch could never fill
+            except BaseException:
+                in_flight.abort_transactions()
+                raise
             pre_settlement.close()
             # Deliveries are left if the throttle held them back before crash isolation, or if they have since been
             # postponed into the backlog.

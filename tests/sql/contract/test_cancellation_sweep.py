@@ -163,3 +163,36 @@ async def test_the_ledger_matches_the_tables_after_cancellation_at_any_step(
             assert {body: statuses[-1] for body, statuses in run.statuses.items()} == FINAL
             report_measurement(f"cancelled at {(step - 1) // stride} of about {step} steps")
             break
+
+
+@backends("sqlite")
+@pytest.mark.parametrize("returns", [False, True], ids=["cancelled in its block", "returns when cancelled"])
+@pytest.mark.usefixtures("clock")
+async def test_a_cancelled_transaction_does_not_hold_up_a_settlement_that_needs_its_lock(backend, returns) -> None:
+    backend.run("CREATE TABLE notes (body text)")
+    backend.add(b"finishes", b"writes")
+    started, locked = trio.Event(), trio.Event()
+
+    async def handle(delivery):
+        if delivery.body == b"finishes":
+            started.set()
+            await locked.wait()
+            return
+        await started.wait()
+        async with transaction(delivery) as connection:
+            await backend.execute(connection, "INSERT INTO notes VALUES ('written')")
+            locked.set()
+            await trio.sleep(1)  # The clock moves only once the other delivery's ack is waiting for the lock.
+            scope.cancel()
+            if not returns:
+                await trio.sleep_forever()
+
+    source = backend.tables.broker(1.0).queue(backend.table(), claim=backend.claim)
+    runtime = Runtime(Subscription(source, handle, concurrency=2))
+    with trio.CancelScope() as scope:
+        await runtime.run()
+
+    ledger = runtime.ledger("jobs")
+    assert (ledger.acked, ledger.unsettled, ledger.unknown) == (1, 1, 0)
+    assert backend.payloads("jobs") == [b"writes"]
+    assert backend.run("SELECT body FROM notes") == []
