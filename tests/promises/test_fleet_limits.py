@@ -22,6 +22,11 @@ pytestmark = pytest.mark.servers
 VENDOR = Limit("vendor", concurrency=2, rate=200)
 
 
+def skip_if_releases_count(transport):
+    if transport == "rabbitmq 4.2 quorum":
+        pytest.skip(IMPOSSIBLE + "a release counts towards the delivery limit here, so the worker keeps its messages")
+
+
 @on_every_transport()
 async def test_two_workers_keep_to_a_limit_and_to_its_slow_down(server, shop, tmp_path):
     running = []
@@ -71,6 +76,7 @@ async def test_two_workers_keep_to_a_limit_and_to_its_slow_down(server, shop, tm
 async def test_a_job_that_waits_for_a_limit_uses_no_attempt_in_five_kills(transport, server, shop, tmp_path):
     if limits.ENDS_WITH_ITS_PROCESS.applies_to(transport):
         pytest.skip(IMPOSSIBLE + limits.ENDS_WITH_ITS_PROCESS.sentence)
+    skip_if_releases_count(transport)
     url = f"sqlite:///{tmp_path}/limits.db"
     app = App(MemoryBroker(), limits=SqlBroker(url).limits())
     began = trio.Event()
@@ -104,6 +110,7 @@ async def test_a_job_that_waits_for_a_limit_uses_no_attempt_in_five_kills(transp
 async def test_a_busy_worker_that_must_wait_leaves_all_other_messages_in_the_queue(transport, server, shop, tmp_path):
     if transport in ("pubsub", "rabbitmq 4.2 classic"):
         pytest.skip(IMPOSSIBLE + "a crash uses no attempt here, so the worker keeps its messages")
+    skip_if_releases_count(transport)
     busy = App(server.broker(), limits=SqlBroker(tmp_path / "limits.db").limits(), grace=0)
     starts = []
     is_stuck = trio.Event()

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import time
 from contextlib import contextmanager
+from urllib.error import HTTPError
 
 NOBODY = 65534
 START_TIMEOUT = 180.0
@@ -57,6 +58,8 @@ def start(command, folder, probe, errors=OSError, env=None):
             try:
                 probe()
             except errors as error:
+                if isinstance(error, HTTPError):  # It holds the response of a server that is not ready yet.
+                    error.close()
                 if process.poll() is not None or time.monotonic() > deadline:
                     tail = log.read_text(errors="replace")[-4000:]
                     raise AssertionError(f"the server did not start:\n{tail}") from error
