@@ -507,13 +507,18 @@ def was_settled_unless_drained(visit: Visit) -> bool:
     return visit.started is None or isinstance(visit.end, Settled) or visit.ended >= visit.consumer.worker.drained
 
 
+def was_removed(visit: Visit) -> bool:
+    """Whether a cancellation or a deletion has removed the message, so that this delivery was its last."""
+    return visit.message.withdrawn and visit is visit.message.visits[-1]
+
+
 @check("end")
 def a_short_outage_costs_nothing(world: World) -> None:
     """A fault that is shorter than the lease's margin repeats no job and uses no attempt."""
     for visit in visits_not_cancelled(world):
         if outages_of(world, visit) and not was_hit(world, visit) and not lost_its_batch(world, visit):
             assert not visit.superseded, f"{visit} lost its lease in a short outage"
-            if visit.result in (None, "ack", "drop"):
+            if visit.result in ("ack", "drop") or (visit.result is None and not was_removed(visit)):
                 assert was_settled_unless_drained(visit), f"{visit} was given up at {visit.ended:g} s: {visit.end.why}"
 
 
@@ -525,11 +530,11 @@ def has_a_rival(world: World, visit: Visit) -> bool:
 
 @check("end")
 def a_long_outage_costs_only_what_others_take(world: World) -> None:
-    """If no other consumer takes its message, a finished outcome is settled, and a cancelled handler is not counted."""
+    """If nobody takes or removes its message, a finished outcome is settled, and a cancelled handler is not counted."""
     needs_attempts = {*visits_not_cancelled(world)}
     for visit in (visit for message in world.messages.values() for visit in message.visits):
         if outages_of(world, visit) and not was_broken(world, visit) and isinstance(visit.end, Returned):
-            taken = visit.end.why == "lease expired" and has_a_rival(world, visit)
+            taken = visit.end.why == "lease expired" and (has_a_rival(world, visit) or was_removed(visit))
             if not taken and visit.ended < visit.consumer.worker.drained:
                 assert visit.result not in ("ack", "drop"), f"the outcome of {visit} was dropped: {visit.end.why}"
                 was_charged = visit.end.counted and visit in needs_attempts

@@ -151,6 +151,18 @@ UNRELEASED = {
         ("cut_off", {"process": 1, "seconds": 20, "then": 10}),
         ("publish", {"then": 130}),
     ])),
+    "a cancellation takes a job whose lease has expired": ("a_long_outage_costs_only_what_others_take", History(0, 3, [
+        ("start", {"lease": 60}),
+        ("track", {"seconds": 1, "then": 0.001}),
+        ("cut_off", {"seconds": 100, "then": 20}),
+        ("cancel_ticket", {"then": 41}),
+    ])),
+    "a running job is deleted during an outage": ("a_short_outage_costs_nothing", History(303, 2, [
+        ("start", {"lease": 60}),
+        ("open_set", {"seconds": 1000}),
+        ("cut_off", {"then": 20}),
+        ("delete_jobs", {"running": True, "then": 20}),
+    ])),
 }
 # fmt: on
 
