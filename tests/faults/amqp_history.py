@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any, Final
 
+import attrs
 import pytest
 import trio
 
@@ -36,8 +37,9 @@ from links.amqp.wire.sections import DELIVERY_ANNOTATIONS, HEADER, walk
 from links.amqp.wire.values import MAP, compound, items, scalar, symbol, unsigned
 from links.errors import LinkBroken
 from settlement import Delivery, OutgoingMessage
-from settlement.amqp import Accepted, Modified, Rejected
+from settlement.amqp import Accepted, Modified, Rejected, keeping
 from settlement.ledger import FinalStatus
+from settlement.plans import Plan, Publish
 from tests.faults.history import DeliveryRecord, History
 from tests.faults.oracle import INTERRUPTED, Action, Expectation, Rules
 from tests.faults.world import DEAD, QUEUE
@@ -271,10 +273,16 @@ def virtual_wall() -> Generator[None]:
 def watched_broker() -> Generator[None]:
     """Install the patches that a single `WatchedBroker` needs: numbered deliveries and a virtual wall clock.
 
-    The oracle knows the plans of `settlement.amqp`, so the link does not take over held retries, as on an untested
-    broker. tests/amqp/test_defaults.py has the faults of a link that does.
+    The history needs the broker to see each delivery, so the link never keeps a message to hand it out again. It does
+    not take over held retries, as on an untested broker, and a retry copy that is refused is sent again.
+    tests/amqp/test_defaults.py and tests/amqp/consuming/test_full_queues.py have the faults of a link that keeps them.
     """
     send = AmqpPublisher.send
+
+    def insisting_on_copies(*arguments: Any, **options: Any) -> Plan[Any]:
+        plan = keeping(*arguments, **options | {"copies": True})
+        steps = (attrs.evolve(each, optional=False) if isinstance(each, Publish) else each for each in plan.before)
+        return attrs.evolve(plan, before=(*steps,))
 
     async def patched_send(publisher: AmqpPublisher, message: OutgoingMessage) -> None:
         try:
@@ -290,4 +298,5 @@ def watched_broker() -> Generator[None]:
         patch.setattr(links.amqp.embedded.broker, "ServerConnection", _WatchedPeer)
         patch.setattr(AmqpPublisher, "send", patched_send)
         patch.setattr(links.amqp.source, "choose_delays", lambda given, *_: DelayChoice(given))
+        patch.setattr(links.amqp.source, "keeping", insisting_on_copies)
         yield

@@ -144,6 +144,11 @@ def was_hit(world: World, visit: Visit) -> bool:
     return was_broken(world, visit) or any(long)
 
 
+def was_removed(visit: Visit) -> bool:
+    """Whether a cancellation or a deletion has removed the message, so that this delivery was its last."""
+    return visit.message.withdrawn and visit is visit.message.visits[-1]
+
+
 def visits_not_cancelled(world: World) -> list[Visit]:
     """Return the deliveries of all messages but those whose tickets were cancelled, which need no further attempts."""
     cancelled = () if world.tickets is None else world.tickets.cancelled
@@ -497,7 +502,7 @@ def lost_its_batch(world: World, visit: Visit) -> bool:
 def only_failures_use_up_attempts(world: World) -> None:
     """Only a failure or a fault counts an attempt. A drain that cancels a handler gives it back."""
     for visit in visits_not_cancelled(world):
-        if isinstance(visit.end, Returned) and visit.end.counted and not was_hit(world, visit):
+        if isinstance(visit.end, Returned) and visit.end.counted and not (was_hit(world, visit) or was_removed(visit)):
             failed = visit.result not in (None, "ack", "drop", "skipped", "postponed")
             assert failed or lost_its_batch(world, visit), f"{visit} was counted at {visit.ended:g} s: {visit.end.why}"
 
@@ -505,11 +510,6 @@ def only_failures_use_up_attempts(world: World) -> None:
 def was_settled_unless_drained(visit: Visit) -> bool:
     """Whether a handler that had started got to its end and had its outcome settled, unless a drain ended first."""
     return visit.started is None or isinstance(visit.end, Settled) or visit.ended >= visit.consumer.worker.drained
-
-
-def was_removed(visit: Visit) -> bool:
-    """Whether a cancellation or a deletion has removed the message, so that this delivery was its last."""
-    return visit.message.withdrawn and visit is visit.message.visits[-1]
 
 
 @check("end")
