@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 import attrs
 
 from tests.chaos.children import GAVE_UP, STOP_TIMEOUT, Child
-from tests.chaos.configurations import LEASE
+from tests.chaos.configurations import BREAKER_MAX_WAIT, LEASE
 from tests.chaos.history import Episode, Exit, History
 from tests.chaos.journal import Reader
 from tests.chaos.messages import BAD, DELAY, LAST, MIX, crowded_file, outage_file, refusal_file, release_file
@@ -222,13 +222,21 @@ class Lab:
         return self.wait(seconds, recovered)
 
     def _feed_probes(self):
-        """Go on publishing while a breaker is open, because only a message that succeeds can close it."""
-        for name in {
-            name for role in self.workers for name in self.latest.get(self.children[role].name, {}).get("tripped", ())
-        }:
+        """Go on publishing while a breaker needs a message that succeeds, to close or to find another one bad."""
+        reports = [self.latest.get(self.children[role].name, {}) for role in self.workers]
+        tripped = {name for each in reports for name in each.get("tripped", ())}
+        for name in tripped.union(filter(self._spares_a_bad_message, self.history.configurations)):
             if (self.episode.fault, name) in self._finished:
                 self._finished.remove((self.episode.fault, name))
                 self.children["publisher"].tell("prolong", name=name)
+
+    def _spares_a_bad_message(self, name):
+        """Return whether a bad message has just been repeated without an attempt, as if its service were down."""
+        if not self.history.configurations[name].breaker:
+            return False
+        calls = [self.history.calls[each.message] for each in self._confirmed(name) if each.kind == BAD]
+        lately = time.monotonic() - BREAKER_MAX_WAIT
+        return any(len(each) > 1 and each[-1].attempt == each[-2].attempt and each[-1].start > lately for each in calls)
 
     def _confirmed(self, name):
         return [each for each in self.history.published(name, self.episode.fault) if each.confirmed]
