@@ -115,6 +115,10 @@ class Backlog:
             self._ready.extend(ready)
             self.wake()
 
+    def take_from_keys(self, batch: Iterable[Received[Any]]) -> list[Received[Any]]:
+        """Remove and return those of these deliveries that are waiting for their `serial_by` keys."""
+        return [] if self._keys is None else [*filter(self._keys.stop_waiting, batch)]
+
     def take(self) -> Received[Any] | None:
         """Return the next delivery, or None if there is none or it may not start yet."""
         ready = self._ready

@@ -40,7 +40,7 @@ the link returns them to the broker.
 """
 
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -553,6 +553,7 @@ class LinkActor:
             self._cancel(self._in_flight, received)
         else:
             self._in_flight.lose(status, received)
+        self._free_ended([received])
 
     async def _serve_mailbox(self) -> None:
         async for message in self._incoming:
@@ -560,7 +561,18 @@ class LinkActor:
                 self._supersede(message)
             else:
                 self._cancel(self._session.in_flight, *message.deliveries)
+            self._free_ended(message.deliveries)
             del message  # or its bodies would stay in memory until the next one arrives
+
+    def _free_ended(self, deliveries: Iterable[Received[Any]]) -> None:
+        """Free the slots of those deliveries that have ended while they were waiting for their `serial_by` keys.
+
+        A worker frees any other slot when it takes the delivery. These would keep the idle workers from getting other
+        messages, for as long as their keys are in use.
+        """
+        in_flight = self._session.in_flight
+        if ended := self._session.backlog.take_from_keys(each for each in deliveries if each not in in_flight.open):
+            in_flight.capacity.free(ended, released=True)
 
     @staticmethod
     def _cancel(in_flight: InFlight, *deliveries: Received[Any]) -> None:

@@ -101,6 +101,16 @@ class SerialKeys:
         self.waiting -= len(ready)
         return ready
 
+    def stop_waiting(self, received: Received[Any]) -> bool:
+        """Return whether a delivery was waiting for its key, and end that wait. The caller must then `free` it."""
+        followers = self._followers.get(self._keys.get(received))
+        if not followers or received not in followers:
+            return False
+        followers.remove(received)
+        self.waiting -= 1
+        self._keys[received] = None  # so that `free` leaves the key to the delivery that has it
+        return True
+
     def withdraw(self, ready: Sequence[Received[Any]]) -> list[Received[Any]]:
         """Forget these unstarted deliveries and all that wait for a key, and return both in arrival order."""
         waiting: set[Received[Any]] = set()

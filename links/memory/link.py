@@ -192,7 +192,9 @@ class MemoryLink(Link[bytes]):
         cancelled, it is removed now.
         """
         if received in self.unsettled and (received.lapsed or self.unsettled[received].is_withdrawn):
-            self.store.return_unsettled(self.release(received), "lease not renewed", counted=False)
+            message = self.release(received)
+            why = "cancelled" if message.is_withdrawn else "lease not renewed"
+            self.store.return_unsettled(message, why, counted=False)
             self.store.wake()
         elif received in self.unsettled:
             self.forgotten.add(received)

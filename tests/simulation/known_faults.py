@@ -163,6 +163,19 @@ UNRELEASED = {
         ("cut_off", {"then": 20}),
         ("delete_jobs", {"running": True, "then": 20}),
     ])),
+    "cancelled jobs that wait for their keys fill the slots": ("progress_or_a_reason", History(895, 1, [
+        ("start", {"concurrency": 4, "keys": 2}),
+        ("publish", {"count": 9, "seconds": 7200}),
+        ("open_set", {"count": 3}),
+        ("open_set", {"adds": 3}),
+        ("open_set", {"count": 3}),
+        ("open_set", {}),
+        ("restart", {"then": 700}),
+        ("publish", {"count": 9}),
+        ("publish", {"count": 9}),
+        ("cancel_set", {"then": 20}),
+        ("cut_off", {"then": 20}),
+    ])),
 }
 # fmt: on
 
