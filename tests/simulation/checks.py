@@ -748,10 +748,16 @@ def health_recovers(world: World) -> None:
         released = any(visit.attempt > world.max_attempts and visit.ended >= lately for visit in each.visits.values())
         return released and shares_turns(world, each, lately)
 
+    def lingers(each: Consumer, problem: Any, since: float) -> bool:
+        """Whether an inbox may still expect a postponed message back, and to wait for its transaction again."""
+        within = each.worker.options.within or 0
+        return problem.operation.startswith("inbox") and now() - since <= SOON + 2 * within
+
     for consumer, since in lasting(world, "no cause", has_no_cause):
         if now() - since > SOON + TURN and consumer.worker.drained == math.inf:
             excused = "crash isolation" if awaits_its_turn(consumer) else None
             untrue = [each for each in problems(consumer) if each.operation not in (excused, BREAKER)]
+            untrue = [each for each in untrue if not lingers(consumer, each, since)]
             assert not untrue, f"nothing is wrong, but health says {untrue[0]}"
             assert consumer.worker.health.ready, f"nothing is wrong, but {consumer.worker.name} is not ready"
 
