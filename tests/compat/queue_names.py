@@ -6,10 +6,12 @@ PYTHONPATH=path/to/release python tests/compat/queue_names.py > tests/compat/que
 # ruff: noqa: PLC0415 -- each transport is tested without the extras of the others
 
 import json
+import re
 import sys
 
 import attrs
 
+import actors
 from actors import App, Job
 from links.abc import Broker
 from links.memory import MemoryBroker
@@ -42,6 +44,8 @@ def declare(transport: str) -> tuple[Broker, list[Job]]:
             Job("shared_table", int, table=attrs.evolve(Table.standard("shared"), group="queue")),
             Job("dead-in-place", int, table=attrs.evolve(Table.standard("marked"), dead_at="dead_at")),
         ]
+    if transport not in ("amqp", "pubsub") and hasattr(actors, "TrackedJob"):  # Releases before 0.6.0 lack it.
+        jobs.append(actors.TrackedJob("Tracked-Report", int))
     return broker, [*jobs, Job("own_source", int, source=source)]
 
 
@@ -61,6 +65,9 @@ def describe(transport: str) -> dict[str, dict[str, str]]:
             "dead letters": subscription.policy.dead_letter,
             "creates": ", ".join(sorted(f"{each.kind} {each.name}" for each in creations)),
         }
+        if type(job) is not Job:  # A tracked job's history is part of its queue's creation, and is not named there.
+            script = "".join(each.sql or "" for each in creations)
+            names[job.name]["tables"] = ", ".join(re.findall(r"CREATE TABLE IF NOT EXISTS [\"`]?([\w-]+)", script))
     return names
 
 

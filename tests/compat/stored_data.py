@@ -10,18 +10,22 @@ receipts and the broker of a stored delay. Format 3, from 7aeceff, adds inbox re
 unique keys, priorities, ordered tables and schedule ticks. Format 4, from a6c91892, adds what an `App` stores: the
 tables of its jobs, their JSON bodies, dead letters and ticks. Format 5, from version 0.4.0, adds the cause of a retry
 and the table of paused jobs. Format 6, from version 0.5.0, adds job sets, limits, fair tables and the worker in a
-failure record.
+failure record. Format 7, from version 0.6.0, adds tracked jobs, Django's tasks, the header `x-settlement-fields` and
+the latest starts under a rate for each key. It also has what a killed worker leaves behind: running messages that were
+cancelled, replaced or deleted, and a job set whose cancellation is not complete.
 """
 
 import socket
 import sqlite3
+import subprocess
 import sys
 import tempfile
-from contextlib import closing
+from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
+from itertools import combinations
 from pathlib import Path
 from types import SimpleNamespace
 from uuid import UUID
@@ -31,11 +35,12 @@ import pydantic
 import trio
 
 import actors
+import actors.admin
 import links.sql
 from actors import Subscription, connected, open_runtime
 from links.memory import MemoryBroker
 from links.sql import Outbox, OutboxTable, SqlBroker, Table, forward, insert
-from settlement import Ack, DeadLetter, Policy, Retry, RetryAfter, Stored
+from settlement import Ack, DeadLetter, Drop, Policy, Retry, RetryAfter, Stored
 
 HEADERS = {"text": "grüße".encode(), "binary": b"\xff\x00\xfe", "empty": b"", "json": b'{"base64": "AA=="}'}
 BINARY = bytes(range(256))
@@ -442,6 +447,211 @@ async def write_slow_downs(url: str, database: sqlite3.Connection) -> None:
             await app.publish_many(job, ["slow 1", "a 1", "a 2", "b 1"], key=lambda message: message.split()[0])
 
 
+# --- format 7
+
+CANCELLED_BOOK = "Book \N{SNOWMAN}"
+TASKS_PROGRAM = Path(__file__).with_name("stored_tasks.py")
+
+
+def tracked_job(name: str, **options):
+    """Return a job whose history has not expired when the tests read it."""
+    return actors.TrackedJob(name, str, **{"result": Order, "progress": int, "keep": CENTURY, **options})
+
+
+def reports_job(**options):
+    return tracked_job("reports", unique_key=True, **options)
+
+
+def syncs_job():
+    return actors.Job("syncs", str, unique_key=True)
+
+
+def book_jobs() -> SimpleNamespace:
+    return SimpleNamespace(
+        pages=tracked_job("pages", member=True),
+        chapters=actors.Job("chapters", str, member=True, closing=True),
+        books=actors.Job("books", str, closing=True),
+    )
+
+
+def newsletters_job():
+    return actors.Job("newsletters", str, fair=True)
+
+
+def mailbox_limit(rate: float = 1e-8):
+    """Return a limit that by default has the lowest rate, which is about one start in three years."""
+    return actors.Limit("mailbox", rate=rate, per_key=True)
+
+
+class Address(pydantic.BaseModel):
+    street: str | None = None
+    city: str | None = None
+
+
+class Update(pydantic.BaseModel):
+    """A partial update, in which a field that is unset differs from one that is None."""
+
+    name: str | None = None
+    email: str | None = None
+    address: Address | None = None
+
+
+Switches = pydantic.create_model("Switches", **dict.fromkeys("abcdefghi", (int, 0)))
+UPDATE = Update(email=None, address=Address(city="Köln"))
+SWITCHES = [Switches(**dict.fromkeys(names, 1)) for count in (3, 4) for names in combinations("abcdefghi", count)]
+"""These set so many different fields that the header is compressed, and continues in a second one."""
+
+
+def partial_jobs() -> SimpleNamespace:
+    return SimpleNamespace(updates=actors.Job("updates", Update), switches=actors.Job("switches", list[Switches]))
+
+
+def keep_tickets(database: sqlite3.Connection, job, tickets: dict) -> None:
+    """Store the ids of tickets, which are random, by their messages. An application would keep them in a table too."""
+    database.execute("CREATE TABLE IF NOT EXISTS tickets (job TEXT, message TEXT, id TEXT)")
+    for message, ticket in tickets.items():
+        database.execute("INSERT INTO tickets VALUES (?, ?, ?)", (job.name, message, ticket.id))
+    database.commit()
+
+
+@asynccontextmanager
+async def killed_worker(app, job, database: sqlite3.Connection):
+    """Run an app whose handler of `job` hangs, and yield the list of the messages that it has begun.
+
+    The database is left as it was at the end of the block, as if the worker had been killed then.
+    """
+    begun, is_killed = [], trio.Event()
+
+    @app.handle(job, concurrency=8)
+    async def hang(delivery):
+        begun.append(delivery.message)
+        if isinstance(job, actors.TrackedJob):
+            actors.set_progress(delivery, 1)
+        with trio.CancelScope(shield=True):  # Otherwise the worker would carry out a cancellation.
+            await is_killed.wait()
+        return Ack()
+
+    with closing(sqlite3.connect(":memory:")) as snapshot:
+        async with app.open(create=True):
+            try:
+                yield begun
+                database.backup(snapshot)
+            finally:
+                is_killed.set()
+        snapshot.backup(database)
+
+
+async def until_progress_is_stored(app, *tickets) -> None:
+    with trio.fail_after(30):
+        for ticket in tickets:
+            while (await app.status(ticket)).progress is None:
+                await trio.sleep(0.005)
+
+
+async def write_tracked_jobs(url: str, database: sqlite3.Connection) -> None:
+    """Leave a job for each way of ending, one that waits for its retry, and one that has not begun."""
+    outcomes = {"finished": ORDER, "failed": DeadLetter(REASON), "dropped": Drop()}
+
+    async def handler(delivery):
+        actors.set_progress(delivery, 2)
+        if delivery.message == "cancelled":
+            await trio.sleep_forever()
+        if delivery.message == "retried":
+            raise KeyError("sku")
+        return outcomes[delivery.message]
+
+    job = reports_job()
+    app = actors.App(SqlBroker(url))
+    app.handle(job, concurrency=8, on_error=RetryAfter(60.0))(handler)
+    async with app.open(create=True) as runtime:
+        messages = (*outcomes, "cancelled", "retried")
+        tickets = {each: await app.publish(job, each, headers=HEADERS, key="k") for each in messages}
+        tickets["new"] = await app.publish(job, "new", unique_key="kept", delay=60)
+        await until_progress_is_stored(app, tickets["cancelled"])
+        await app.cancel(tickets["cancelled"])
+        await runtime.wait_for("reports", acked=1, dead_lettered=1, dropped=1, delayed=1, within=30)
+    keep_tickets(database, job, tickets)
+
+
+async def write_interrupted_tracked_jobs(url: str, database: sqlite3.Connection) -> None:
+    """Leave two running jobs. One has a request to cancel it, which its worker has not carried out."""
+    job = tracked_job("renders")
+    app = actors.App(SqlBroker(url))
+    async with killed_worker(app, job, database):
+        tickets = {each: await app.publish(job, each) for each in ("cancelling", "running")}
+        await until_progress_is_stored(app, *tickets.values())
+        links.sql.cancel(database, tickets["cancelling"])
+        database.commit()
+    keep_tickets(database, job, tickets)
+
+
+async def write_withdrawn_messages(url: str, database: sqlite3.Connection) -> None:
+    """Leave running messages that were replaced, cancelled by their unique key or deleted, and one that was not."""
+    job = syncs_job()
+    app = actors.App(SqlBroker(url))
+    async with killed_worker(app, job, database) as begun:
+        for message in ("replaced", "cancelled", "deleted", "running"):
+            await app.publish(job, message, key=message, unique_key=message)
+        await until(lambda: len(begun) == 4)
+        links.sql.replace(database, job, "replaced", "replacement", delay=60)
+        links.sql.cancel(database, job, "cancelled")
+        database.commit()
+        await app.jobs(job).delete(actors.admin.Filter(key="deleted"), running=True)
+
+
+async def write_cancelled_sets(url: str, database: sqlite3.Connection) -> None:
+    """Leave a cancelled set whose nested set still has a running member, and a set that is not cancelled."""
+    jobs = book_jobs()
+    app = actors.App(SqlBroker(url))
+    app.add(jobs.chapters, jobs.books)
+    async with killed_worker(app, jobs.pages, database), trio.open_nursery() as nursery:
+        tickets = {
+            "running": await app.publish(jobs.pages, "running", member_of="chapter"),
+            "removed": await app.publish(jobs.pages, "removed", member_of="chapter", delay=60),
+            "kept": await app.publish(jobs.pages, "kept", member_of="other book", delay=60),
+        }
+        await app.publish(jobs.chapters, "inner", after="chapter", member_of=CANCELLED_BOOK)
+        await app.publish(jobs.books, "outer", after=CANCELLED_BOOK)
+        await app.publish(jobs.books, "other", after="other book")
+        await until_progress_is_stored(app, tickets["running"])
+        nursery.start_soon(app.job_set(CANCELLED_BOOK).cancel)
+        await until(lambda: links.sql.status(database, tickets["removed"]).has_ended)
+        nursery.cancel_scope.cancel()  # The call would wait for the running member.
+    keep_tickets(database, jobs.pages, tickets)
+
+
+async def write_unset_fields(url: str, database: sqlite3.Connection) -> None:
+    jobs = partial_jobs()
+    app = actors.App(SqlBroker(url))
+    app.add(*vars(jobs).values())
+    async with app.open(create=True, consume=False):
+        await app.publish(jobs.updates, UPDATE, headers=HEADERS)
+        await app.publish(jobs.switches, SWITCHES)
+
+
+async def write_latest_starts(url: str, database: sqlite3.Connection) -> None:
+    """Use up the rate of the key "used", and that of the messages without a key. Leave messages that are ready."""
+
+    async def handler(delivery):
+        return None
+
+    job = newsletters_job()
+    app = actors.App(SqlBroker(url))
+    app.handle(job, limited_by=[mailbox_limit()])(handler)
+    async with app.open(create=True) as runtime:
+        for key in ("used", None):
+            await app.publish(job, "sent", key=key)
+        await runtime.wait_for(job.name, acked=2, within=30)
+    async with app.open(consume=False):
+        for key in ("used", None, "unused"):
+            await app.publish(job, "waiting", key=key)
+
+
+async def write_django_tasks(url: str, database: sqlite3.Connection) -> None:
+    command = [sys.executable, TASKS_PROGRAM, "write", url.removeprefix("sqlite:///")]
+    await trio.run_process(command, stdout=subprocess.DEVNULL)  # This program's output is the dump.
+
+
 def main() -> None:
     socket.gethostname = lambda: HOST  # The dump should not depend on the machine that records it.
     writers = [write_queue_rows, write_outbox_records, write_stored_delays]
@@ -455,6 +665,9 @@ def main() -> None:
         writers += [write_retry_causes, write_pauses]
     if hasattr(actors, "Limit"):
         writers += [write_job_sets, write_slow_downs]
+    if hasattr(actors, "TrackedJob"):
+        writers += [write_tracked_jobs, write_interrupted_tracked_jobs, write_withdrawn_messages, write_cancelled_sets]
+        writers += [write_unset_fields, write_latest_starts, write_django_tasks]
     with tempfile.TemporaryDirectory() as folder, closing(sqlite3.connect(Path(folder, "db"))) as database:
         for write in writers:
             trio.run(write, f"sqlite:///{folder}/db", database)

@@ -1,25 +1,33 @@
 """What a release stored in SQLite is consumed whole by today's code. `stored_data.py` wrote the dumps."""
 
 import json
+import os
 import sqlite3
+import subprocess
+import sys
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+import pydantic
 import pytest
+import trio
 from prometheus_client import CollectorRegistry
 
-from actors import App, Job, Schedule, Subscription, TrackedJob, connected, open_runtime
+from actors import App, Job, NoResult, Schedule, Subscription, Ticket, TrackedJob, connected, open_runtime
 from actors.admin import DeadLetters, Filter
 from actors.monitoring.metrics import Metrics
+from links.errors import PublishNotAccepted
 from links.memory import MemoryBroker
-from links.sql import Outbox, OutboxPublisher, SqlBroker, Table, forward
+from links.sql import Outbox, OutboxPublisher, SqlBroker, Table, forward, insert, status
 from settlement import Delivery, FailFast, OutgoingMessage, Policy, Stored
 from tests.compat.stored_data import (
     ALBUM,
     BINARY,
+    CANCELLED_BOOK,
     CENTURY,
     DEAD_JOBS,
     DELAYS,
@@ -33,17 +41,29 @@ from tests.compat.stored_data import (
     REASON,
     RECEIPTS,
     REFUND,
+    SWITCHES,
+    TASKS_PROGRAM,
+    UPDATE,
+    Address,
     album_jobs,
     billed,
+    book_jobs,
     charges_job,
     consumers,
     job_table,
     limited_jobs,
+    mailbox_limit,
+    newsletters_job,
+    partial_jobs,
+    reports_job,
     schedule_digests,
     schedules,
     shop_jobs,
     standard_queues,
+    syncs_job,
+    tracked_job,
 )
+from tests.support.programs import ROOT
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
@@ -51,10 +71,12 @@ pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 STRICT = Policy(on_undecodable=FailFast())
 OUTBOX_ID = "x-ruststream-outbox-id"
 DUMPS = {path.stem: path for path in sorted((Path(__file__).parent / "data").glob("*.sql"))}
-FORMATS = {"3d93e6e": 1, "e3fbd54": 2, "7aeceff": 3, "a6c91892": 4, "0f9a1884": 5}
+FORMATS = {"3d93e6e": 1, "e3fbd54": 2, "7aeceff": 3, "a6c91892": 4, "0f9a1884": 5, "8757b064": 6}
 """The format of each older dump. The other dumps have every kind of data."""
 SHOP = shop_jobs()
 ALBUMS = album_jobs()
+BOOKS = book_jobs()
+PARTIAL = partial_jobs()
 
 
 def since_format(number: int) -> pytest.MarkDecorator:
@@ -524,3 +546,276 @@ async def test_a_key_stays_slowed_down_while_the_others_are_served(
     assert sorted(message for message, *_ in seen) == ["a 1", "a 2", "b 1"]
     assert database.execute("SELECT partition_key FROM uploads").fetchall() == [("slow",), ("slow",)]
     assert not caplog.text
+
+
+def tickets_of(database: sqlite3.Connection, job: TrackedJob) -> dict[str, Ticket]:
+    """Return the tickets that the release has given out for a job, by their messages."""
+    rows = database.execute("SELECT message, id FROM tickets WHERE job = ?", [job.name])
+    return {message: job.ticket(text) for message, text in rows}
+
+
+def states_of(database: sqlite3.Connection, job: TrackedJob) -> dict[str, str]:
+    """Return the state of each of the release's tickets that is still known, by its message."""
+    statuses = {message: status(database, ticket) for message, ticket in tickets_of(database, job).items()}
+    return {message: each.state for message, each in statuses.items() if each}
+
+
+def resuming(app: App, job: TrackedJob) -> dict[str, tuple[Ticket, int | None, int]]:
+    """Give a tracked job a handler, and return where it notes the ticket, progress and attempt of each message."""
+    seen = {}
+
+    @app.handle(job)
+    async def resume(delivery: Delivery[str]) -> object:
+        seen[delivery.message] = delivery.ticket, delivery.progress, delivery.attempt
+        return ORDER
+
+    return seen
+
+
+@since_format(7)
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        ("new", ("waiting", 0, None, None, None)),
+        ("retried", ("waiting", 1, 2, None, "KeyError")),
+        ("finished", ("finished", 1, 2, ORDER, None)),
+        ("failed", ("failed", 1, 2, None, "")),
+        ("dropped", ("dropped", 1, 2, None, None)),
+        ("cancelled", ("cancelled", 1, 2, None, None)),
+    ],
+)
+async def test_the_status_of_a_tracked_job(
+    message: str, expected: tuple[Any, ...], broker: SqlBroker, database: sqlite3.Connection
+) -> None:
+    job = reports_job()
+    app = App(broker)
+    app.add(job)
+    async with app.open(consume=False):
+        found = await app.status(tickets_of(database, job)[message])
+    error_type = found.failure and found.failure.error_type
+    assert (found.state, found.attempts, found.progress, found.result, error_type) == expected
+    assert found.message == message
+    assert found.published_at.year == 2020
+    assert (found.started_at and found.started_at.year) == (2020 if found.attempts else None)
+    assert (found.ended_at and found.ended_at.year) == (2020 if found.has_ended else None)
+
+
+@since_format(7)
+async def test_only_a_finished_job_has_a_result(broker: SqlBroker, database: sqlite3.Connection) -> None:
+    job = reports_job()
+    tickets = tickets_of(database, job)
+    app = App(broker)
+    app.add(job)
+    async with app.open(consume=False):
+        with trio.fail_after(PATIENCE):
+            assert await app.result(tickets["finished"]) == ORDER
+            for message, cause in {"failed": REASON, "dropped": "was dropped", "cancelled": "was cancelled"}.items():
+                with pytest.raises(NoResult, match=cause):
+                    await app.result(tickets[message])
+
+
+@since_format(7)
+async def test_a_retry_and_a_replay_keep_their_ticket_and_progress(
+    broker: SqlBroker, database: sqlite3.Connection
+) -> None:
+    job = reports_job()
+    tickets = tickets_of(database, job)
+    app = App(broker)
+    seen = resuming(app, job)
+    assert (await app.dead_letters(job).replay()).done == 1
+    async with app.open() as runtime:
+        await runtime.wait_for(job.name, acked=3, within=PATIENCE)
+    assert seen == {
+        "new": (tickets["new"], None, 1),
+        "retried": (tickets["retried"], 2, 2),
+        "failed": (tickets["failed"], 2, 1),
+    }
+    assert [status(database, tickets[message]).result for message in seen] == [ORDER] * 3
+
+
+@since_format(7)
+async def test_a_unique_key_leads_to_the_stored_ticket_which_cancels_its_job(
+    broker: SqlBroker, database: sqlite3.Connection
+) -> None:
+    job = reports_job()
+    app = App(broker)
+    app.add(job)
+    async with app.open(consume=False):
+        ticket = await app.publish(job, "duplicate", unique_key="kept")
+        assert (ticket.id, ticket.is_new) == (tickets_of(database, job)["new"].id, False)
+        assert await app.cancel(ticket)
+    assert states_of(database, job)["new"] == "cancelled"
+
+
+@since_format(7)
+async def test_the_history_expires_but_a_dead_letter_stays(broker: SqlBroker, database: sqlite3.Connection) -> None:
+    job = reports_job(keep=86400)
+    assert len(states_of(database, job)) == 6
+    app = App(broker)
+    resuming(app, job)
+    async with app.open():
+        await until(lambda: states_of(database, job) == {"new": "finished", "retried": "finished", "failed": "failed"})
+
+
+@since_format(7)
+async def test_a_killed_workers_job_goes_on_unless_it_was_being_cancelled(
+    broker: SqlBroker, database: sqlite3.Connection
+) -> None:
+    job = tracked_job("renders")
+    app = App(broker)
+    seen = resuming(app, job)
+    async with app.open():
+        await until(lambda: database.execute("SELECT id FROM renders").fetchall() == [])
+    assert seen == {"running": (tickets_of(database, job)["running"], 1, 2)}
+    assert states_of(database, job) == {"running": "finished", "cancelling": "cancelled"}
+
+
+@since_format(7)
+async def test_a_killed_workers_message_does_not_return_if_it_was_replaced_cancelled_or_deleted(
+    broker: SqlBroker, database: sqlite3.Connection
+) -> None:
+    job = syncs_job()
+    app = App(broker)
+    seen = recording(app, job)
+    async with app.open():
+        await until(lambda: database.execute("SELECT id FROM syncs").fetchall() == [])
+    assert sorted((message, attempt) for message, *_, attempt in seen) == [("replacement", 1), ("running", 2)]
+    assert await app.dead_letters(job).list() == []
+
+
+@since_format(7)
+async def test_workers_complete_the_cancellation_of_a_set(broker: SqlBroker, database: sqlite3.Connection) -> None:
+    def is_complete() -> bool:
+        jobs = "SELECT id FROM pages UNION SELECT id FROM chapters UNION SELECT id FROM books"
+        marks = "SELECT id FROM job_set_tables WHERE kind = 'cancelled'"
+        return database.execute(f"{jobs} UNION {marks}").fetchall() == []
+
+    app = App(broker)
+    pages = resuming(app, BOOKS.pages)
+    chapters = recording(app, BOOKS.chapters)
+    books = recording(app, BOOKS.books)
+    async with app.open():
+        await until(is_complete)
+        await app.publish(BOOKS.books, "again", after=CANCELLED_BOOK)
+        await until(is_complete)
+    assert (list(pages), chapters, [message for message, *_ in books]) == (["kept"], [], ["other", "again"])
+    assert states_of(database, BOOKS.pages) == {"running": "cancelled", "removed": "cancelled", "kept": "finished"}
+
+
+@since_format(7)
+@pytest.mark.parametrize("name", [CANCELLED_BOOK, "chapter"], ids=["outer", "nested"])
+async def test_a_cancelled_set_refuses_members_until_a_caller_completes_the_cancellation(
+    name: str, broker: SqlBroker, database: sqlite3.Connection
+) -> None:
+    app = App(broker)
+    app.add(*vars(BOOKS).values())
+    async with app.open(consume=False):
+        with pytest.raises(PublishNotAccepted, match="cancelled"):
+            await app.publish(BOOKS.pages, "refused", member_of=name)
+        with trio.fail_after(PATIENCE):
+            await app.job_set(CANCELLED_BOOK).cancel()
+        await app.publish(BOOKS.pages, "accepted", member_of=name)
+    assert states_of(database, BOOKS.pages) == {"running": "cancelled", "removed": "cancelled", "kept": "waiting"}
+
+
+@since_format(7)
+async def test_unset_fields_arrive_unset(broker: SqlBroker) -> None:
+    app = App(broker)
+    updates = recording(app, PARTIAL.updates)
+    switches = recording(app, PARTIAL.switches)
+    async with app.open():
+        await until(lambda: updates and switches)
+    ((update, headers, *_),) = updates
+    assert (update.model_dump(exclude_unset=True), headers) == ({"email": None, "address": {"city": "Köln"}}, HEADERS)
+    ((models, headers, *_),) = switches
+    assert ([each.model_fields_set for each in models], headers) == ([each.model_fields_set for each in SWITCHES], {})
+
+
+@since_format(7)
+def test_the_fields_header_is_still_written_the_same(database: sqlite3.Connection) -> None:
+    """Workers of the release read what today's code publishes."""
+    insert(database, PARTIAL.updates, UPDATE, HEADERS)
+    stored, written = (json.loads(headers) for (headers,) in database.execute("SELECT headers FROM updates"))
+    assert written == stored
+
+
+@since_format(7)
+async def test_a_message_whose_field_was_renamed_becomes_a_dead_letter(broker: SqlBroker) -> None:
+    class Renamed(pydantic.BaseModel):
+        name: str | None = None
+        email: str | None = None
+        residence: Address | None = None
+
+    job = Job("updates", Renamed)
+    app = App(broker)
+    seen = recording(app, job)
+    async with app.open() as runtime:
+        await until(lambda: seen or runtime.ledger(job.name).dead_lettered)
+    assert seen == []
+    (letter,) = await app.dead_letters(job).list()
+    assert "renamed" in letter.failure.reason
+
+
+@since_format(7)
+async def test_a_key_waits_after_its_latest_start_until_the_rate_is_raised(
+    broker: SqlBroker, database: sqlite3.Connection
+) -> None:
+    """No rate is low enough to hold from 2020 until today, so the stored starts are moved to yesterday."""
+    age = time.time() - datetime.fromisoformat("2020-01-02T00:00:00Z").timestamp()
+    with database:
+        database.execute("UPDATE job_limits_keys SET next_at = next_at + ? WHERE queue LIKE '%: started%'", [age])
+    job = newsletters_job()
+    app = App(broker)
+    seen = recording(app, job, limited_by=[mailbox_limit()])
+    async with app.open():
+        await until(lambda: seen)
+        await app.publish(job, "later", key="new")  # When this has run, the other keys have had their turns.
+        await until(lambda: any(message == "later" for message, *_ in seen))
+    assert [key for _, _, key, _ in seen] == ["unused", "new"]
+
+    app = App(broker)
+    seen = recording(app, job, limited_by=[mailbox_limit(rate=1)])
+    async with app.open():
+        await until(lambda: len(seen) == 2)
+    assert {key for _, _, key, _ in seen} == {"used", None}
+
+
+@since_format(7)
+def test_djangos_tasks(database: sqlite3.Connection, tmp_path: Path) -> None:
+    pytest.importorskip("django")
+    program = [sys.executable, TASKS_PROGRAM, "read", tmp_path / "db"]
+    output = subprocess.check_output(program, env={**os.environ, "PYTHONPATH": str(ROOT)}, timeout=2 * PATIENCE)
+    before, after = json.loads(output)
+
+    ended = {
+        "priority": 0,
+        "run_after": None,
+        "years": dict.fromkeys(("enqueued", "started", "last_attempted", "finished"), 2020),
+        "workers": [f"{HOST}:7"],
+    }
+    assert before["successful"] == {
+        **ended,
+        "status": "SUCCESSFUL",
+        "call": ["greet", ["Ada"], {"times": 2}],
+        "errors": [],
+        "value": {"greetings": ["Grüße, Ada", "Grüße, Ada"]},
+    }
+    assert before["failed"] == {
+        **ended,
+        "status": "FAILED",
+        "call": ["fail", [], {}],
+        "errors": [["builtins.KeyError", "KeyError: 'sku'\n"]],
+        "value": None,
+    }
+    assert before["ready"] == {
+        "priority": 5,
+        "run_after": "2020-01-02T00:00:00+00:00",
+        "years": {"enqueued": 2020},
+        "workers": [],
+        "status": "READY",
+        "call": ["greet", ["Bob"], {"times": 1}],
+        "errors": [],
+        "value": None,
+    }
+    assert after["ready"]["value"] == {"greetings": ["Grüße, Bob"]}
+    assert after["successful"] == before["successful"]
