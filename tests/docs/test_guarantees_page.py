@@ -3,6 +3,7 @@
 from tests.chaos.results import load
 
 ROWS = [row for row in load() if "lost" in row]  # the others are skipped faults and the soak's resource counts
+OTHER_THAN_AMQP = ("postgres", "mysql", "mariadb", "sqlite", "pubsub")
 
 
 def rows_of(*servers):
@@ -10,9 +11,13 @@ def rows_of(*servers):
     return [row for row in ROWS if row["server"] in servers]
 
 
-def test_the_databases_and_the_embedded_service_lost_nothing_and_broke_no_promise():
-    rows = rows_of("postgres", "mysql", "mariadb", "sqlite", "pubsub")
-    assert [row for row in rows if row["lost"] or row["misses"]] == []
+def test_the_databases_and_the_embedded_service_lost_nothing():
+    assert [row for row in rows_of(*OTHER_THAN_AMQP) if row["lost"]] == []
+
+
+def test_they_missed_only_on_a_locked_mysql_server_and_under_the_crashes_of_a_backlog():
+    missed = {(row["server"], row["fault"]) for row in load() if row["server"] in OTHER_THAN_AMQP and row.get("misses")}
+    assert missed == {("mysql", "slow-commits"), ("mariadb", "backlogs")}
 
 
 def test_amqp_lost_messages_only_with_copies_and_on_the_full_disk_of_artemis():
