@@ -15,6 +15,10 @@ At concurrency 1 it always changes links, after handling the deliveries that are
 order of the messages and delays none. The subscriptions of a process isolate one at a time, but none waits for the
 others for longer than `LOCK_TIMEOUT`.
 
+The suspect of another subscription would lose its extra attempt in a crash, without ever being called. So before a
+suspect starts, the other subscriptions of the process release theirs, and they keep none until that isolation has
+ended. Only a suspect that is on its way to or from the process at the moment of the crash is still at risk.
+
 A queue whose keys take turns may give the next session another message, or none in time. After such an isolation, the
 next suspect is kept. It may then start after the turn that the limit of its key has given it.
 
@@ -51,17 +55,31 @@ OPERATION: Final = "crash isolation"
 
 
 @attrs.define(eq=False)
-class _SharedLock:
-    """The lock that lets one subscription of a process at a time handle a crash suspect.
+class _Shared:
+    """What the subscriptions of a process know of each other's crash suspects.
 
-    `acquisition` is a new object each time the lock is acquired, which tells one isolation from the next.
+    Attributes:
+        lock: Lets one subscription at a time handle a suspect.
+        acquisition: A new object each time the lock is acquired, which tells one isolation from the next.
+        calling: The subscriptions whose current isolation has started a suspect, or is about to.
+        holding: The subscriptions that have unstarted suspects, each with the scope that makes it release them.
+        let_go: Where a subscription waits until another has left `holding`.
     """
 
     lock: trio.Lock = attrs.Factory(trio.Lock)
     acquisition: object = attrs.Factory(object)
+    calling: set[Isolation] = attrs.Factory(set["Isolation"])
+    holding: dict[Isolation, trio.CancelScope] = attrs.Factory(dict["Isolation", trio.CancelScope])
+    let_go: trio.lowlevel.ParkingLot = attrs.Factory(trio.lowlevel.ParkingLot)
 
 
-_SHARED_LOCK = trio.lowlevel.RunVar[_SharedLock]("isolation")
+_SHARED = trio.lowlevel.RunVar[_Shared]("isolation")
+
+
+def _shared() -> _Shared:
+    shared = _SHARED.get(_Shared())
+    _SHARED.set(shared)
+    return shared
 
 
 @attrs.frozen
@@ -117,8 +135,7 @@ class Isolation:
     @asynccontextmanager
     async def exclusively(self) -> AsyncGenerator[None]:
         """Run the block after the isolation of the other subscriptions in this process. Cancellation: no effect."""
-        shared = _SHARED_LOCK.get(_SharedLock())
-        _SHARED_LOCK.set(shared)
+        shared = _shared()
         lock = shared.lock
         self._saw_suspect = False
         try:
@@ -133,10 +150,42 @@ class Isolation:
                     self._timed_out_on = shared.acquisition
             yield
         finally:
+            shared.calling.discard(self)
             if lock.statistics().owner is trio.lowlevel.current_task():
                 lock.release()
         self.quiet = QUIET if self._saw_suspect else min(self.quiet * 2, MAX_QUIET)
         log.info("%s: crash isolation has ended", self._name, extra=log_fields(self._name))
+
+    def hold(self) -> trio.CancelScope:
+        """Note that this subscription has unstarted suspects, until `let_go` is called.
+
+        Return a scope that is cancelled when they must be released, because another subscription's suspect starts.
+        """
+        shared = _shared()
+        scope = shared.holding[self] = trio.CancelScope()
+        if shared.calling - {self} and shared.acquisition is not self._timed_out_on:
+            scope.cancel()
+        return scope
+
+    def let_go(self) -> None:
+        """Note that this subscription's suspects have started or been released. A second call has no effect."""
+        shared = _shared()
+        shared.holding.pop(self, None)
+        shared.let_go.unpark_all()
+
+    async def before_call(self) -> None:
+        """Have the other subscriptions release their suspects, because one of this subscription is about to start.
+
+        Call this inside `exclusively`. It is a checkpoint only if there are such suspects, and waits for at most
+        `WIND_DOWN`. Cancellation: they are released all the same.
+        """
+        shared = _shared()
+        shared.calling.add(self)
+        with trio.move_on_after(WIND_DOWN):
+            while others := [scope for holder, scope in shared.holding.items() if holder is not self]:
+                for scope in others:
+                    scope.cancel()
+                await shared.let_go.park()
 
     async def wait_for(self, wait: Callable[[], Awaitable[None]], until: str) -> None:
         """Call `wait`, with the subscription degraded if that takes long. Cancellation: the report is withdrawn."""

@@ -171,7 +171,7 @@ class Intake:
             self._link.stop()
             if end is SessionEnd.PROBED and self._subscription.concurrency > 1:
                 # This session has one slot, so a long handler call would keep the other workers idle.
-                self._unstarted = self._backlog.take_all()
+                self._unstarted = [*self._unstarted, *self._backlog.take_all()]
         self.end = end
         self._scope.cancel()
 
@@ -244,10 +244,10 @@ class Intake:
             self.failures.clear()
             progressed()
             if batch and (session.ahead is None or session.ahead.arrived(batch)):
-                self._screen(batch)
+                await self._screen(batch)
             del batch  # or its bodies would stay in memory until the next one arrives
 
-    def _screen(self, batch: Sequence[Received[Any]]) -> None:
+    async def _screen(self, batch: Sequence[Received[Any]]) -> None:
         """Let a subclass inspect the deliveries that have just joined the backlog. By default, do nothing."""
 
     async def release(self, unsettled: Sequence[Received[Any]]) -> None:

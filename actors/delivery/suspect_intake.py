@@ -29,10 +29,11 @@ class SuspectIntake(Intake):
         """
         return super().unfinished - len(self._suspects)
 
-    def _screen(self, batch: Sequence[Received[Any]]) -> None:
+    async def _screen(self, batch: Sequence[Received[Any]]) -> None:
         """Check new deliveries for the suspect of a crash, which ends a normal session.
 
-        An isolated session ends at an ordinary message instead, unless the concurrency is 1.
+        An isolated session ends at an ordinary message instead, unless the concurrency is 1. Cancellation: its suspect
+        is released when the session winds down.
         """
         policy = self._subscription.policy
         isolation = self._services.isolation
@@ -45,8 +46,13 @@ class SuspectIntake(Intake):
                 self.stop(SessionEnd.SUSPECT)
                 self._changed()
         elif overrun := policy.overrun(batch[0].delivery):
-            isolation.found(batch[0])
             self._scope.deadline = math.inf if overrun == 1 else self._capacity.now() + isolation.quiet
+            if overrun == 1:
+                self._unstarted = self._backlog.take_all()
+                await isolation.before_call()
+                self._backlog.put(self._unstarted)
+                self._unstarted = ()
+            isolation.found(batch[0])
         elif self._subscription.concurrency > 1:
             # This session has one slot, so a long handler call would keep the other workers idle.
             self.stop(SessionEnd.ISOLATED)
@@ -56,6 +62,19 @@ class SuspectIntake(Intake):
         if self.end is not SessionEnd.SUSPECT:
             await super()._wind_down()
             return
+        isolation = self._services.isolation
+        keeping = isolation.hold()
+        try:
+            await self._release_or_isolate(keeping)
+        finally:
+            isolation.let_go()
+        if keeping.cancelled_caught and self.end is SessionEnd.SUSPECT:
+            # The next session handles the suspect. Until it can begin, health must go on saying why nothing starts.
+            with trio.CancelScope() as self._scope:
+                await self._until_handlers_have_ended()
+
+    async def _release_or_isolate(self, keeping: trio.CancelScope) -> None:
+        """Release the suspects, or keep them and handle the first, unless `keeping` is cancelled before it starts."""
         subscription = self._subscription
         backlog = self._backlog
         busy = self._session.pool.running > 0
@@ -68,11 +87,13 @@ class SuspectIntake(Intake):
         await self.release(parts.release)
         backlog.put(parts.handle)
         if self._suspects:
-            with self._scope:
+            with self._scope, keeping:
                 await self._isolate_here()
             unstarted = [*backlog.take_all(), *self._suspects]
             self._suspects = ()
             await self.release(unstarted)
+        if keeping.cancel_called:  # Another subscription's suspect starts as soon as this returns.
+            await self._link.flush()
 
     async def _isolate_here(self) -> None:
         """Handle the first suspect once nothing else is in flight. Cancellation: the caller releases what is left."""
@@ -81,7 +102,7 @@ class SuspectIntake(Intake):
         if self._services.admission.has_deadlines and not isolation.was_in_vain:
             return  # the suspect would miss its key's turn, so the next session claims it afresh
         await trio.sleep(QUIET)  # the stopped link releases the messages that were on their way
-        await isolation.wait_for(self._until_handlers_have_ended, "the running handlers have finished")
+        await self._until_handlers_have_ended()
         with trio.move_on_after(WIND_DOWN):
             while self.unfinished:
                 await self._capacity.changed()
@@ -101,6 +122,8 @@ class SuspectIntake(Intake):
             if self._release_failed:
                 return  # a crash would count against those deliveries too, so the next session handles the suspect
 
+            await isolation.before_call()
+            isolation.let_go()
             isolation.found(suspect)
             self._suspects = ()
             suspect.start_by = None
@@ -110,8 +133,13 @@ class SuspectIntake(Intake):
                 await self._until_a_handler_may_have_ended()
 
     async def _until_handlers_have_ended(self) -> None:
-        while self._session.pool.running:
-            await self._until_a_handler_may_have_ended()
+        """Wait for the running handlers, with the subscription degraded if that takes long."""
+
+        async def wait() -> None:
+            while self._session.pool.running:
+                await self._until_a_handler_may_have_ended()
+
+        await self._services.isolation.wait_for(wait, "the running handlers have finished")
 
     async def _until_a_handler_may_have_ended(self) -> None:
         # The wait needs a limit, because a handler whose delivery is then held for a delay frees no slot.

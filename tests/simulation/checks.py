@@ -498,6 +498,16 @@ def lost_its_batch(world: World, visit: Visit) -> bool:
     return visit.started is not None and any(each.superseded and was_hit(world, each) for each in mates)
 
 
+@check("start")
+def a_suspect_starts_beside_no_other(world: World, consumer: Consumer, batch: list[Visit]) -> None:
+    """If it killed the process, the suspect of another subscription would lose its extra attempt without a call."""
+    if world.is_suspect(batch[0]):
+        others = [each for each in world.live if each is not consumer and each.worker is consumer.worker]
+        for visit in (visit for each in others if not troubled(world, each) for visit in each.held):
+            is_waiting = visit.started is None and visit.received < now()
+            assert not (is_waiting and world.is_suspect(visit)), f"{batch[0]} started while {visit} was waiting"
+
+
 @check("end")
 def only_failures_use_up_attempts(world: World) -> None:
     """Only a failure or a fault counts an attempt. A drain that cancels a handler gives it back."""

@@ -18,17 +18,17 @@ def operations(runtime):
     return [problem.operation for problem in runtime.health().problems]
 
 
-async def add_suspects(broker, *bodies):
+async def add_suspects(broker, *bodies, queue="q"):
     """Add messages whose only attempt ended in a crash."""
     broker.fill("crashed", bodies)
     async with broker.connect(), broker.queue("crashed").attach("crashed", lambda *_: None, 1) as link:
         await link.receive(len(bodies))
         broker.sever("crashed")
-    queue = broker.store("q")
-    queue.fresh += [message for _, message in sorted(broker.store("crashed").returned, key=lambda each: each[0])]
+    store = broker.store(queue)
+    store.fresh += [message for _, message in sorted(broker.store("crashed").returned, key=lambda each: each[0])]
     broker.store("crashed").returned.clear()
     broker.log.clear()  # the move is not in it
-    queue.wake()
+    store.wake()
 
 
 @pytest.fixture
@@ -205,6 +205,38 @@ async def test_a_suspect_stops_only_the_worker_that_has_it(broker, lease, suspec
         assert not any(map(operations, runtimes.values()))
     assert beside_suspect == [([], 1)] * suspects
     assert broker.ready("dead") == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_busy", [False, True], ids=["in a session of its own", "kept"])
+@pytest.mark.parametrize("comes", [0, 8], ids=["before the other starts", "while the other runs"])
+async def test_a_suspect_is_not_kept_beside_that_of_another_subscription(broker, is_busy, comes, autojump_clock):
+    held = []
+
+    async def may_crash(delivery):
+        for _ in range(3 if delivery.attempt == 1 else 30):
+            if delivery.attempt > 1:
+                held.append(broker.unsettled("q"))
+            await trio.sleep(0.99)
+
+    bystander = Subscription(broker.queue("q"), answers(taking=100), policy=POLICY, concurrency=2)
+    other = Subscription(broker.queue("other"), may_crash, policy=POLICY, concurrency=2)
+    broker.fill("q", [b"long"])
+    async with open_runtime(bystander, other) as runtime, trio.open_nursery() as nursery:
+
+        async def add_bystander():
+            await trio.sleep(comes + 0.1)
+            await add_suspects(broker, b"healthy")
+
+        nursery.start_soon(add_bystander)
+        broker.fill("other", [b"short"] * is_busy)
+        await trio.sleep(2)
+        await add_suspects(broker, b"fatal", queue="other")
+        await trio.sleep(60)
+        assert held == [1] * 30
+        assert operations(runtime) == ["crash isolation"]
+        await runtime.wait_for("q", acked=2, within=HOUR)
+        assert operations(runtime) == []
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from actors import App, Job, Limit, TrackedJob
+from actors.admin import Filter
 from actors.calling import brief_waits
 from actors.delivery import claim_ahead
 from actors.errors import HandlerFailed
@@ -443,3 +444,31 @@ async def test_a_job_that_one_more_crash_would_make_a_dead_letter_is_never_claim
         await runtime.wait_for("work", acked=COUNT, within=PATIENCE)
     assert at_risk == set()
     assert calls == [*range(COUNT)]
+
+
+@on_every_database
+async def test_a_crash_in_one_extra_try_would_not_use_up_that_of_another_job(site):
+    other = Job("other", int)
+    await fill(site, count=2, delay=3600)
+    await fill(site, other, count=1, delay=3600)
+    app, is_running, rows_at_the_crash = new_app(site), trio.Event(), []
+    site.run("UPDATE work SET attempt = 3 WHERE id = 2")
+    site.run("UPDATE other SET attempt = 3")
+
+    @app.handle(WORK, max_attempts=2, concurrency=2)
+    async def work(_delivery):
+        is_running.set()
+        await until(lambda: rows_at_the_crash)
+
+    @app.handle(other, max_attempts=2)
+    async def may_crash(_delivery):
+        rows_at_the_crash.extend(site.run("SELECT attempt, locked_until FROM work WHERE id = 2"))
+
+    async with app.open() as runtime:
+        await app.jobs(WORK).run_now(Filter(ids=["1"]))
+        await until(is_running.is_set)
+        await app.jobs(WORK).run_now(Filter(ids=["2"]))
+        await until(lambda: runtime.ledger("work").received == 2)
+        await app.jobs(other).run_now(Filter(ids=["1"]))
+        await runtime.wait_for("work", acked=2, within=PATIENCE)
+    assert rows_at_the_crash == [(3, None)]
