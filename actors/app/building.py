@@ -33,7 +33,8 @@ from settlement.outcomes import Drop, seconds
 from settlement.policy import Policy, options_of
 lazy from actors.calling.asyncio_middleware import with_asyncio_middleware
 
-_MAX_ATTEMPTS: Final = 5
+MAX_ATTEMPTS: Final = 5
+"""The attempts of a job, unless it has other settings."""
 _POLICY_OPTIONS: Final = tuple(field.alias for field in attrs.fields(Policy))
 _REAL_WORLD: Final = ("rate", "breaker")
 """The options that `App.testing` leaves out, because they would wait in real time."""
@@ -109,7 +110,7 @@ class DeclaredHandler:
             if to is not None and not (isinstance(to, Drop) and placement.in_memory):
                 del options["dead_letter"]
 
-        of_job: dict[str, Any] = {"max_attempts": _MAX_ATTEMPTS, "dead_letter": queue.dead_letter}
+        of_job: dict[str, Any] = {"max_attempts": MAX_ATTEMPTS, "dead_letter": queue.dead_letter}
         chosen = {name: options.pop(name) for name in _POLICY_OPTIONS if name in options}
         policy = _placed_policy(Policy(**{**of_job, **chosen}), job.name, placement)
 

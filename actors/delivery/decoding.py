@@ -43,8 +43,8 @@ class Decoder:
         if delivery.attempt > self._last_attempt and self._policy.overrun(delivery) > 1 and self._counts_crashes():
             return HandlerCrashed(
                 f"attempt {delivery.attempt} exceeds max_attempts={self._last_attempt} and the one extra attempt in "
-                "isolation, so the message probably kills its process or its connection, unless max_attempts has just "
-                "been lowered; the handler was not called again"
+                "isolation, so the message probably kills its process or its connection, unless another job of the "
+                "worker does that, or max_attempts has just been lowered; the handler was not called again"
             )
         if received.unreadable is not None:
             return received.unreadable

@@ -36,7 +36,8 @@ class Backend(BaseTaskBackend):
     task that has failed is a dead letter, and can be retried. A cancelled one is `FAILED` too, with `NoResult` as its
     last error. Of a task's exceptions, the latest 20 are kept.
 
-    A task whose worker has died runs again, even past `max_attempts`. If that happens twice more, it fails.
+    A task whose worker has died runs again, even past `max_attempts`. It fails when its worker has died on its sixth
+    attempt, or two attempts past `max_attempts` if that is later.
 
     `task_finished` is sent after a task's last attempt, just before the result is stored. It is not sent for a task
     that was cancelled before it began, or that has killed its worker.

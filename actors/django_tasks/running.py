@@ -11,6 +11,7 @@ from django.db import InterfaceError, OperationalError, connections
 from django.tasks import TaskContext, TaskResult, TaskResultStatus
 from django.tasks.signals import task_finished, task_started
 
+from actors.app.building import MAX_ATTEMPTS
 from actors.django_tasks.results import describe, import_error_of, task_of
 from actors.django_tasks.stored import Call, Runs, as_result
 from actors.django_tasks.tables import tables_of
@@ -41,9 +42,11 @@ class Runner:
         self._max_attempts: int = options["max_attempts"]
         responses = {name: self.options.pop(name) for name in ("on_error", "failures") if name in options}
         self._policy = Policy(max_attempts=self._max_attempts, dead_letter=tables_of(queue).failed, **responses)
-        # The job has a spare attempt, which only a crash can reach. Otherwise one killed worker would take all of its
+        # The job has spare attempts, which only a crash can reach. Otherwise one killed worker would take all of its
         # tasks past the default limit, and the next worker would stop its other threads to run each of them alone.
-        self.options |= {"max_attempts": positive("max_attempts", self._max_attempts) + 1, "on_error": self._respond}
+        # With fewer attempts than the app's other jobs, a task would fail before the message that kills its worker.
+        with_crashes = max(positive("max_attempts", self._max_attempts) + 1, MAX_ATTEMPTS)
+        self.options |= {"max_attempts": with_crashes, "on_error": self._respond}
         self._may_lack_database = False
         self._broken_until: dict[str, float] = {}
         """For each task whose module has failed to import, when to try that again."""

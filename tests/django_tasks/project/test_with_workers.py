@@ -136,7 +136,7 @@ class WithWorkers(TransactionTestCase):
         killer = tasks.kill_worker.enqueue()
         other = tasks.note.enqueue("a")
 
-        for _ in range(3):
+        for _ in range(6):  # as often as a job with its default attempts, which would otherwise outlast the other task
             assert self.worker(SETTINGS=SHORT_LEASE).wait(120) == -signal.SIGKILL
         self.worker()
 
