@@ -16,8 +16,9 @@ order of the messages and delays none. The subscriptions of a process isolate on
 others for longer than `LOCK_TIMEOUT`.
 
 The suspect of another subscription would lose its extra attempt in a crash, without ever being called. So before a
-suspect starts, the other subscriptions of the process release theirs, and they keep none until that isolation has
-ended. Only a suspect that is on its way to or from the process at the moment of the crash is still at risk.
+suspect starts, the other subscriptions of the process release theirs, and keep none until that isolation has ended
+or they have stopped waiting for it. A suspect is still at risk while it is on its way to or from the process, and
+from the ordinary messages of other subscriptions, which go on meanwhile.
 
 A queue whose keys take turns may give the next session another message, or none in time. After such an isolation, the
 next suspect is kept. It may then start after the turn that the limit of its key has given it.
@@ -61,14 +62,14 @@ class _Shared:
     Attributes:
         lock: Lets one subscription at a time handle a suspect.
         acquisition: A new object each time the lock is acquired, which tells one isolation from the next.
-        calling: The subscriptions whose current isolation has started a suspect, or is about to.
+        is_calling: Whether the lock's owner has started a suspect, or is about to.
         holding: The subscriptions that have unstarted suspects, each with the scope that makes it release them.
         let_go: Where a subscription waits until another has left `holding`.
     """
 
     lock: trio.Lock = attrs.Factory(trio.Lock)
     acquisition: object = attrs.Factory(object)
-    calling: set[Isolation] = attrs.Factory(set["Isolation"])
+    is_calling: bool = False
     holding: dict[Isolation, trio.CancelScope] = attrs.Factory(dict["Isolation", trio.CancelScope])
     let_go: trio.lowlevel.ParkingLot = attrs.Factory(trio.lowlevel.ParkingLot)
 
@@ -150,8 +151,8 @@ class Isolation:
                     self._timed_out_on = shared.acquisition
             yield
         finally:
-            shared.calling.discard(self)
             if lock.statistics().owner is trio.lowlevel.current_task():
+                shared.is_calling = False
                 lock.release()
         self.quiet = QUIET if self._saw_suspect else min(self.quiet * 2, MAX_QUIET)
         log.info("%s: crash isolation has ended", self._name, extra=log_fields(self._name))
@@ -163,7 +164,8 @@ class Isolation:
         """
         shared = _shared()
         scope = shared.holding[self] = trio.CancelScope()
-        if shared.calling - {self} and shared.acquisition is not self._timed_out_on:
+        # Unless the next session waits for the lock, it could release and meet the same suspect again and again.
+        if shared.is_calling and shared.acquisition is not self._timed_out_on:
             scope.cancel()
         return scope
 
@@ -180,7 +182,7 @@ class Isolation:
         `WIND_DOWN`. Cancellation: they are released all the same.
         """
         shared = _shared()
-        shared.calling.add(self)
+        shared.is_calling |= shared.lock.statistics().owner is trio.lowlevel.current_task()
         with trio.move_on_after(WIND_DOWN):
             while others := [scope for holder, scope in shared.holding.items() if holder is not self]:
                 for scope in others:

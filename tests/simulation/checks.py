@@ -309,6 +309,20 @@ def progress_or_a_reason(world: World) -> None:
         assert not overdue(world, consumer, max(since, consumer.last_end), threshold), text.format(consumer, since)
 
 
+def has_made_way(world: World, consumer: Consumer) -> bool:
+    """Whether it has released its own suspect for that of another subscription, and still waits for its handlers."""
+    began = max((call[0].started for call in consumer.calls), default=math.inf)
+    suspects = [each for message in world.messages.values() for each in message.visits if world.is_suspect(each)]
+    mine = [each for each in suspects if each.consumer is consumer and each.started is None]
+    others = [each for each in suspects if each.consumer is not consumer and each.started is not None]
+    return any(
+        other.message is not released.message and other.started - SOON <= released.ended <= other.ended + SOON
+        for released in mine
+        if began <= released.ended <= now()
+        for other in others
+    )
+
+
 @check("idle")
 def one_message_stops_at_most_one_worker(world: World) -> None:
     def unexplained(each: Consumer) -> bool:
@@ -316,7 +330,8 @@ def one_message_stops_at_most_one_worker(world: World) -> None:
             troubled(world, sibling) for sibling in each.worker.consumers
         )
         excused = is_full(each) or holds_suspect(world, each) or troubled(world, each) or has_lost_a_lease(each)
-        return could_start(world, each) and not (excused or blocked or is_tripped(each) or awaits_its_database(each))
+        excused = excused or blocked or is_tripped(each) or awaits_its_database(each)
+        return could_start(world, each) and not (excused or has_made_way(world, each))
 
     for consumer, since in lasting(world, "unexplained", unexplained):
         assert not overdue(world, consumer, since), (
@@ -503,7 +518,9 @@ def a_suspect_starts_beside_no_other(world: World, consumer: Consumer, batch: li
     """If it killed the process, the suspect of another subscription would lose its extra attempt without a call."""
     if world.is_suspect(batch[0]):
         others = [each for each in world.live if each is not consumer and each.worker is consumer.worker]
-        for visit in (visit for each in others if not troubled(world, each) for visit in each.held):
+        # Two subscriptions isolate at once only if one has given up waiting for the other.
+        others = [each for each in others if each.announced != "isolating" and not troubled(world, each)]
+        for visit in (visit for each in others for visit in each.held):
             is_waiting = visit.started is None and visit.received < now()
             assert not (is_waiting and world.is_suspect(visit)), f"{batch[0]} started while {visit} was waiting"
 

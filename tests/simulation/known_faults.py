@@ -176,6 +176,13 @@ UNRELEASED = {
         ("cancel_set", {"then": 20}),
         ("cut_off", {"then": 20}),
     ])),
+    "a suspect that makes way is released again and again": ("progress_or_a_reason", History(676, 2, [
+        ("start", {"queues": "ab", "size": 5, "lease": 60, "ticks": 5}),
+        ("start", {"worker": 2, "process": 2, "queues": "b", "concurrency": 2, "then": 2}),
+        ("replay", {}),
+        ("cut_off", {"seconds": 300, "disconnects": True}),
+        ("publish", {"queue": "b", "count": 9, "seconds": 1000, "result": "crash", "process": 0, "then": 4000}),
+    ])),
 }
 # fmt: on
 
