@@ -315,12 +315,14 @@ def has_made_way(world: World, consumer: Consumer) -> bool:
     suspects = [each for message in world.messages.values() for each in message.visits if world.is_suspect(each)]
     mine = [each for each in suspects if each.consumer is consumer and each.started is None]
     others = [each for each in suspects if each.consumer is not consumer and each.started is not None]
-    return any(
-        other.message is not released.message and other.started - SOON <= released.ended <= other.ended + SOON
-        for released in mine
-        if began <= released.ended <= now()
-        for other in others
-    )
+
+    def displaced(released: Visit, other: Visit) -> bool:
+        if other.message is released.message:
+            # All processes here share one turn, which a draining worker still has when it returns its own suspect.
+            return other.started < other.ended == released.ended
+        return other.started - SOON <= released.ended <= other.ended + SOON
+
+    return any(displaced(released, other) for released in mine if began <= released.ended <= now() for other in others)
 
 
 @check("idle")
@@ -513,13 +515,18 @@ def lost_its_batch(world: World, visit: Visit) -> bool:
     return visit.started is not None and any(each.superseded and was_hit(world, each) for each in mates)
 
 
+def is_isolating(consumer: Consumer) -> bool:
+    """Whether it has a session for one suspect. Its state does not say so while its breaker is open."""
+    return consumer.announced == "isolating" or (consumer.announced == "breaker open" and len(consumer.held) == 1)
+
+
 @check("start")
 def a_suspect_starts_beside_no_other(world: World, consumer: Consumer, batch: list[Visit]) -> None:
     """If it killed the process, the suspect of another subscription would lose its extra attempt without a call."""
     if world.is_suspect(batch[0]):
         others = [each for each in world.live if each is not consumer and each.worker is consumer.worker]
         # Two subscriptions isolate at once only if one has given up waiting for the other.
-        others = [each for each in others if each.announced != "isolating" and not troubled(world, each)]
+        others = [each for each in others if not (is_isolating(each) or troubled(world, each))]
         for visit in (visit for each in others for visit in each.held):
             is_waiting = visit.started is None and visit.received < now()
             assert not (is_waiting and world.is_suspect(visit)), f"{batch[0]} started while {visit} was waiting"
