@@ -311,7 +311,8 @@ def progress_or_a_reason(world: World) -> None:
 
 def has_made_way(world: World, consumer: Consumer) -> bool:
     """Whether it has released its own suspect for that of another subscription, and still waits for its handlers."""
-    began = max((call[0].started for call in consumer.calls), default=math.inf)
+    # The calls themselves can be later, because a failed batch is repeated one message at a time.
+    began = max((visit.received for call in consumer.calls for visit in call), default=math.inf)
     suspects = [each for message in world.messages.values() for each in message.visits if world.is_suspect(each)]
     mine = [each for each in suspects if each.consumer is consumer and each.started is None]
     others = [each for each in suspects if each.consumer is not consumer and each.started is not None]
