@@ -42,7 +42,8 @@ def draw(rng: Random, strategy: str, fault_choices: Mapping[bool, Sequence[str]]
     """Draw a scenario. `fault_choices` maps each value of `no_triggers` to the faults to draw from."""
     no_triggers = rng.random() < 0.5
     faults = fault_choices[no_triggers]
-    limited = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead")
+    # With a backoff, `verify_attempts` could not tell writes that failed to commit from a refused ack.
+    limited = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead", on_error=Retry())
     size = rng.choice([1, 1, 2, 5])
     return ServerLockScenario(
         strategy=strategy,
