@@ -393,7 +393,11 @@ class LeasedWorld(TableWorld):
         for key, attempt, _, at in {claim[0]: claim for claim in claims}.values():
             # A blocked release is repeated after pauses that double, but only until the lease expires.
             excused[key, attempt] += self.was_locked(key, at + self.scenario.lease / 2, at + self.scenario.lease)
-        self.verify_received(Counter((key, attempt) for key, attempt, _, _ in claims), excused, self.unreleased)
+        try:
+            self.verify_received(Counter((key, attempt) for key, attempt, _, _ in claims), excused, self.unreleased)
+        except AssertionError as error:  # The timing differs from run to run, so a seed seldom reproduces this.
+            error.add_note(f"claims: {claims}\nbroken: {broken}\nlocks: {self.locks}\nlog: {self.log_lines}")
+            raise
 
 
 async def play(worlds: Mapping[int, TableWorld], reproduce: str, within: float) -> None:
