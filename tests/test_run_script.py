@@ -137,7 +137,7 @@ def test_a_long_run_does_the_work_of_every_part_once(checkout):
     assert checkout.work("--long") == sum(work.values(), Counter())
     assert work.pop("lint") == {"mypy": 1}
     assert work.pop("rounds") == {("fast", "", "not servers and not slow and not long", ""): 10}
-    assert work.pop("mysql-8.0") == {("long", "8.0.33", "mysql", "-k"): 1}
+    assert work.pop("mysql-8.0") == {("long", "8.0.33", "mysql", "-k"): 2}
     assert work == {part: {("long", "", "", f"--part={part}"): 1} for part in work}
     command = [sys.executable, "-m", "pytest", "--help"]
     usage = subprocess.check_output(command, cwd=ROOT, text=True, timeout=120)
