@@ -517,8 +517,12 @@ def lost_its_batch(world: World, visit: Visit) -> bool:
 
 
 def is_isolating(consumer: Consumer) -> bool:
-    """Whether it has a session for one suspect. Its state does not say so while its breaker is open."""
-    return consumer.announced == "isolating" or (consumer.announced == "breaker open" and len(consumer.held) == 1)
+    """Whether it isolates a suspect now. Only the session itself shows that while the breaker is open."""
+    if consumer.announced != "breaker open":
+        return consumer.announced == "isolating"
+    session = consumer.worker.runtime._subscriptions[consumer.name]._session
+    is_attached = hasattr(session, "_intake")
+    return is_attached and session.facts.activity.name == "ALONE"
 
 
 @check("start")

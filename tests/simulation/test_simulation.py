@@ -440,6 +440,55 @@ def test_a_known_fault_stays_fixed(name: str) -> None:
     assert play((RELEASED | UNRELEASED)[name][1]) is None
 
 
+# fmt: off
+ALLOWED = {
+    "a draining worker has the turn when it returns its suspect": History(1286, 2, [
+        ("start", {"worker": 1, "concurrency": 4, "keys": 1}),
+        ("start", {}),
+        ("publish", {"seconds": 1000, "ticks": 8}),
+        ("restart", {"ticks": 2}),
+        ("publish", {"seconds": 7200}),
+        ("stop_service", {"seconds": 7200}),
+        ("publish", {"then": 4000}),
+        ("break_link", {}),
+        ("restart", {"then": 0.5}),
+        ("restart", {}),
+        ("abandon_call", {"then": 700}),
+    ]),
+    "an open breaker hides that two subscriptions isolate": History(1757, 1, [
+        ("start", {"worker": 2, "queues": "ab", "concurrency": 2, "breaker": True, "keys": 1}),
+        ("start", {"worker": 1, "queues": "ab", "stuck_after": 40, "breaker": True}),
+        ("start", {"process": 2, "queues": "ab", "concurrency": 2, "stuck_after": 40, "breaker": True, "keys": 5,
+                   "then": 0.001}),
+        ("publish", {"count": 3, "process": 1}),
+        ("start", {}),
+        ("kill", {}),
+        ("stop_service", {}),
+        ("stop_service", {"seconds": 7200, "then": 700}),
+        ("stop_service", {}),
+        ("stop_service", {}),
+        ("publish", {"seconds": 30, "result": "crash", "times": 2}),
+        ("kill", {"then": 20, "ticks": 2}),
+        ("publish", {"count": 9, "seconds": 30, "process": 0, "then": 700}),
+        ("list_dead", {}),
+        ("publish", {"queue": "b", "process": 0, "then": 2}),
+        ("refuse_dead_letters", {"then": 100, "ticks": 2}),
+        ("publish", {"count": 9, "seconds": 1000, "result": "throttled"}),
+        ("publish", {"then": 100}),
+        ("hold", {"then": 700}),
+        ("kill", {}),
+        ("stop_service", {"then": 700}),
+        ("hold", {}),
+    ]),
+}
+# fmt: on
+
+
+@pytest.mark.parametrize("name", ALLOWED)
+def test_the_checks_accept_a_rare_but_correct_isolation(name: str) -> None:
+    assert play(ALLOWED[name]) is None
+
+
 @pytest.mark.long
 def test_the_checks_find_the_known_faults_of_a_release(tmp_path: Path) -> None:
     path = os.pathsep.join([str(unpack(RELEASE)), str(ROOT)])
