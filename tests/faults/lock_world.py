@@ -45,7 +45,8 @@ class WorkItem:
 
     `holder` identifies the owner of the lock. `call` is the number of the handler's note, or 0 if it wrote none.
     `aborted` is true if a failed statement ended the handler transaction. `acked_writes` is true if the handler wrote
-    a note and then acknowledged the delivery.
+    a note and then acknowledged the delivery. `batch` has the items of the same call. `earlier` is the item of the same
+    delivery in a batch that has failed.
     """
 
     delivery: Delivery[bytes]
@@ -56,6 +57,8 @@ class WorkItem:
     aborted: bool = False
     acked_writes: bool = False
     status: FinalStatus | None = None
+    batch: Sequence[WorkItem] = attrs.field(default=(), repr=False)
+    earlier: WorkItem | None = attrs.field(default=None, repr=False)
 
 
 class LockWorld(TableWorld):
@@ -86,6 +89,15 @@ class LockWorld(TableWorld):
         """Write a note in the handler transaction, and occasionally run a statement that fails."""
         raise NotImplementedError
 
+    def may_be_unlocked(self, item: WorkItem) -> bool:
+        """Return whether the claim may have ended, or a commit for another of its rows may be unlocking this one.
+
+        The rows of a failed batch are handled alone, but share a transaction. So each commit unlocks the others.
+        """
+        mates = [] if self.keyed or item.earlier is None else item.earlier.batch
+        latest = [self.items[id(each.delivery)] for each in mates]
+        return self.is_excused(item) or any(each.earlier is not None and each not in self.working for each in latest)
+
     # --- handlers
 
     def subscribe(self, queue: SqlQueue[bytes], state: RuntimeState) -> AnySubscription:
@@ -103,9 +115,10 @@ class LockWorld(TableWorld):
         began: list[WorkItem] = []
         for delivery in deliveries:
             item = WorkItem(delivery, state, self.holder_of(delivery), int(delivery.id) % self.scenario.lanes)
+            item.batch, item.earlier = began, self.items.get(id(delivery))
             for other in self.working:
                 same = other.key == item.key if self.keyed else other.delivery.id == delivery.id
-                if same and not self.is_excused(other):
+                if same and not self.may_be_unlocked(other):
                     self.violations.append(
                         f"row {delivery.id} ({item.holder}) overlaps with row {other.delivery.id} ({other.holder})"
                     )

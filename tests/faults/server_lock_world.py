@@ -3,7 +3,8 @@
 In addition to the invariants of all queue tables:
 
 1. A row being processed is locked by the connection that claimed it, which a probe checks continuously. No two
-   handlers have the same row (row locks) or the same key (advisory locks) at once.
+   handlers have the same row (row locks) or the same key (advisory locks) at once. The exception is a row of a
+   failed batch under row locks, once another row of that batch can be settled.
 2. A handler's write is committed once if its delivery was acked, and not otherwise. If the status is unknown, the
    write is committed only together with the row's settlement.
 3. With row locks, only a retried or delayed delivery uses an attempt, and a batch is settled atomically unless one of
@@ -118,7 +119,7 @@ class ServerLockWorld(LockWorld):
         while True:
             items = list(self.working)
             for item in await trio.to_thread.run_sync(ask, items):
-                if item in self.working and not self.is_excused(item):
+                if item in self.working and not self.may_be_unlocked(item):
                     self.violations.append(f"{item} is being processed without a lock")
             await trio.sleep(0.06)
 
