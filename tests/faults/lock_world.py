@@ -90,9 +90,10 @@ class LockWorld(TableWorld):
         raise NotImplementedError
 
     def may_be_unlocked(self, item: WorkItem) -> bool:
-        """Return whether the claim may have ended, or a commit for another of its rows may be unlocking this one.
+        """Return whether the claim may have ended, or a commit for another of its rows may have unlocked this one.
 
-        The rows of a failed batch are handled alone, but share a transaction. So each commit unlocks the others.
+        The rows of a failed batch are handled alone, but share a transaction. So each commit unlocks the others for a
+        moment. If another worker or the probe locks one just then, it is not locked again for the rest of its call.
         """
         mates = [] if self.keyed or item.earlier is None else item.earlier.batch
         latest = [self.items[id(each.delivery)] for each in mates]

@@ -120,7 +120,7 @@ class ServerLockWorld(LockWorld):
             items = list(self.working)
             for item in await trio.to_thread.run_sync(ask, items):
                 if item in self.working and not self.may_be_unlocked(item):
-                    self.violations.append(f"{item} is being processed without a lock")
+                    self.violations.append(f"{item} is being processed without a lock (earlier: {item.earlier})")
             await trio.sleep(0.06)
 
     async def until_done(self) -> None:

@@ -521,7 +521,7 @@ def is_isolating(consumer: Consumer) -> bool:
     if consumer.announced != "breaker open":
         return consumer.announced == "isolating"
     session = consumer.worker.runtime._subscriptions[consumer.name]._session
-    is_attached = hasattr(session, "_intake")
+    is_attached = hasattr(session, "_intake")  # A session has no activity until its link has attached.
     return is_attached and session.facts.activity.name == "ALONE"
 
 
