@@ -29,6 +29,7 @@ from actors.schedules.schedule import Schedule
 from actors.schedules.scheduler import RunningSchedule, Scheduler, schedulers_of, warn_of_doubtful_times
 from actors.sets import wakers_of
 from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, Subscription, limiting_of
+from actors.supervision.cancellation import Cancellation
 from actors.supervision.connection import Connection
 from actors.supervision.drain import Drain
 from actors.supervision.startup import StartUp
@@ -178,7 +179,7 @@ class Runtime:
         self._connections: dict[Broker, Connection] = {}
         self._trio_token: trio.lowlevel.TrioToken | None = None
         self._finished = trio.Event()
-        self._cancelled = trio.Event()
+        self._cancelled = Cancellation()
         """Set as soon as the runtime is cancelled or gives up on a broker, although its threads may still run."""
         self.block: trio.CancelScope | None = None
         for instrument in self._instruments:
@@ -732,9 +733,9 @@ def follow_pauses(runtime: Runtime, table: PauseTable) -> None:
     runtime._follow(table)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
-async def until_cancelled(runtime: Runtime) -> None:
-    """Internal. Wait until a runtime is cancelled or gives up on a broker. Cancellation: only the wait ends."""
-    await runtime._cancelled.wait()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+def cancelled_with(runtime: Runtime) -> contextlib.AbstractContextManager[None]:
+    """Internal. Cancel a block, in any task, once a runtime is cancelled or gives up on a broker."""
+    return runtime._cancelled.applied()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
 def running_subscriptions(runtime: Runtime) -> list[RunningSubscription]:

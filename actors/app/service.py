@@ -13,16 +13,14 @@ from contextlib import (
 from functools import partial
 from typing import Any, cast
 
-import trio
-
 from actors.app.following import Follower, WaitForJob
 from actors.calling.app_functions import Loop
 from actors.calling.event_loops import name_remedy
 from actors.calling.unawaited import is_called_by_def_handler
 from actors.reporting.frozen_clock import warn_of_frozen_clock
-from actors.runtime import Runtime, run_during_block, until_cancelled
+from actors.runtime import Runtime, cancelled_with, run_during_block
 from actors.supervision.connection import keep_connected
-from links.abc import Broker, History, in_background, log
+from links.abc import Broker, History, log
 from links.base.forks import check_not_forked
 from links.either_loop import call_under_trio, current_loop
 from links.errors import LinkBroken
@@ -152,15 +150,8 @@ async def _unless_cancelled[R](runtime: Runtime, function: Callable[[], Awaitabl
     trio's cancellation does not pass through `asyncio.run`. A runtime that has given up on its broker would wait for
     the thread forever, while the thread waits for the broker.
     """
-
-    async def hold(task_status: trio.TaskStatus[None]) -> None:
-        task_status.started()
-        await until_cancelled(runtime)
-        scope.cancel()
-
-    with trio.CancelScope() as scope:
-        async with in_background(hold):
-            return await function()
+    with cancelled_with(runtime):
+        return await function()
     raise LinkBroken(
         "the app has failed or was cancelled, so the message may or may not have been published; the handler's own "
         "job will be redelivered"

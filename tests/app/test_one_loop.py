@@ -376,10 +376,11 @@ def test_a_thread_stops_waiting_to_publish_when_the_app_gives_up(loop):
     def work(_delivery):
         app.broker.refuse_connection()
         trio.from_thread.run_sync(app.broker.sever_connection)
-        try:
-            run_asyncio(publish)
-        except (LinkBroken, TimeoutError) as error:
-            errors.append(type(error))
+        for _ in range(2):  # The second publish begins after the app has given up.
+            try:
+                run_asyncio(publish)
+            except (LinkBroken, TimeoutError) as error:
+                errors.append(type(error))
 
     async def main():
         async with app.open() as runtime:
@@ -387,4 +388,4 @@ def test_a_thread_stops_waiting_to_publish_when_the_app_gives_up(loop):
 
     with pytest.RaisesGroup(LinkGaveUp, flatten_subgroups=True, allow_unwrapped=True):
         loop.run(main)
-    assert errors == [LinkBroken]
+    assert errors == [LinkBroken, LinkBroken]
