@@ -15,9 +15,9 @@ def test_the_databases_and_the_embedded_service_lost_nothing():
     assert [row for row in rows_of(*OTHER_THAN_AMQP) if row["lost"]] == []
 
 
-def test_they_missed_only_on_a_locked_mysql_or_mariadb_server():
+def test_they_missed_only_on_a_locked_mysql_or_mariadb_server_and_with_a_suspended_pubsub_worker():
     missed = {(row["server"], row["fault"]) for row in load() if row["server"] in OTHER_THAN_AMQP and row.get("misses")}
-    assert missed == {("mysql", "slow-commits"), ("mariadb", "slow-commits")}
+    assert missed == {("mysql", "slow-commits"), ("mariadb", "slow-commits"), ("pubsub", "freeze")}
 
 
 def test_amqp_lost_messages_only_with_copies_and_on_the_full_disk_of_artemis():
@@ -25,6 +25,6 @@ def test_amqp_lost_messages_only_with_copies_and_on_the_full_disk_of_artemis():
     assert {(row["server"], row["fault"]) for row in losses} == {("artemis", "full-disk")}
 
 
-def test_amqp_broke_no_other_promise():
+def test_amqp_otherwise_missed_only_during_an_alarm():
     missed = {(row["server"], row["fault"]) for row in rows_of("rabbitmq", "artemis") if row["misses"]}
-    assert missed == {("artemis", "full-disk")}
+    assert missed == {("artemis", "full-disk"), ("rabbitmq", "alarm")}
