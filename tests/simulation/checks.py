@@ -46,6 +46,7 @@ from tests.simulation.world import (
     World,
     now,
 )
+lazy from actors.admission import isolation  # The release whose known faults are played has no such module.
 
 SOON = 20.0
 """Seconds within which a message starts: 10 to wind down for an isolation, and 8 for the isolation to end."""
@@ -525,6 +526,12 @@ def is_isolating(consumer: Consumer) -> bool:
     return is_attached and session.facts.activity.name == "ALONE"
 
 
+def has_stopped_waiting(consumer: Consumer) -> bool:
+    """Whether it has given up waiting for the current isolation of another. Call this from a task of its process."""
+    own = consumer.worker.runtime._subscriptions[consumer.name]._services.isolation
+    return own._timed_out_on is isolation._shared().acquisition
+
+
 @check("start")
 def a_suspect_starts_beside_no_other(world: World, consumer: Consumer, batch: list[Visit]) -> None:
     """If it killed the process, the suspect of another subscription would lose its extra attempt without a call."""
@@ -534,7 +541,8 @@ def a_suspect_starts_beside_no_other(world: World, consumer: Consumer, batch: li
         others = [each for each in others if not (is_isolating(each) or troubled(world, each))]
         for visit in (visit for each in others for visit in each.held):
             is_waiting = visit.started is None and visit.received < now()
-            assert not (is_waiting and world.is_suspect(visit)), f"{batch[0]} started while {visit} was waiting"
+            if is_waiting and world.is_suspect(visit):
+                assert has_stopped_waiting(visit.consumer), f"{batch[0]} started while {visit} was waiting"
 
 
 @check("end")

@@ -480,6 +480,16 @@ ALLOWED = {
         ("stop_service", {"then": 700}),
         ("hold", {}),
     ]),
+    "a subscription that has stopped waiting keeps suspects between its isolations": History(7872, 1, [
+        ("start", {"worker": 2, "process": 2, "queues": "ab", "concurrency": 2, "size": 5, "breaker": True}),
+        ("start", {"queues": "ab", "concurrency": 2, "rate": 5}),
+        ("publish", {"result": "crash"}),
+        ("publish", {"count": 9, "seconds": 1000, "then": 20}),
+        ("publish", {"queue": "b", "count": 9, "seconds": 1000}),
+        ("start", {"then": 700}),
+        ("publish", {"then": 700}),
+        ("stop_service", {"then": 700}),
+    ]),
 }
 # fmt: on
 
