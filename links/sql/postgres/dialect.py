@@ -127,13 +127,20 @@ class PostgresDialect(Dialect):
             await trio.sleep(TIMING.recheck)
 
     def mutex(self, purpose: str, table: str) -> SessionMutex:
-        prefix = f"trio-settlement {purpose} "
+        """Return a mutex whose transaction takes no snapshot once it has the lock, and ends if it does not get it.
+
+        CREATE INDEX CONCURRENTLY waits for the end of each transaction in which it sees a snapshot, even a brief one.
+        The holder's own build would then wait for the holder, or for a process that is waiting for the mutex.
+        """
+        lock = (_TABLE_LOCK, {"prefix": f"trio-settlement {purpose} ", "name": regclass(table)})
 
         async def acquire(session: PostgresSession) -> Result:
-            begin = () if session.in_transaction else ("BEGIN", _NO_TIMEOUTS)
-            return (await session.batch(*begin, (_TABLE_LOCK, {"prefix": prefix, "name": regclass(table)})))[-1]
+            *_, locked = await session.batch("BEGIN", _NO_TIMEOUTS, lock)
+            if not locked.value:
+                await session.batch("ROLLBACK")
+            return locked
 
-        return SessionMutex(self, acquire, "SELECT true")
+        return SessionMutex(self, acquire, "SHOW transaction_isolation")  # Any SELECT would take a snapshot.
 
     def names_same_tables(self, other: Connector) -> bool:
         """Return whether table names mean the same through both URLs, whose user and options affect the search path."""

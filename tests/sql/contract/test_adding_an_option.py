@@ -190,12 +190,19 @@ async def test_an_index_is_built_beside_writers_and_an_interrupted_build_is_repe
 
 @pytest.mark.postgres
 @pytest.mark.servers
-async def test_several_processes_can_add_to_a_table_through_a_pooler(database, pooled):
+async def test_several_processes_can_add_to_a_table_through_a_pooler(database, pooled, monkeypatch):
+    """A concurrent build waits for each transaction in which it sees a snapshot, so the mutex's must take none.
+
+    The processes ask for the mutex and check it without pausing, so that the build would see any that they took.
+    """
+    monkeypatch.setattr(TIMING, "recheck", 0)
+    monkeypatch.setattr(TIMING, "heartbeat", 0)
     tables = RecordTables(database)
     await tables.broker().create(PLAIN)
-    async with trio.open_nursery() as nursery:
-        for _ in range(2):
-            nursery.start_soon(SqlBroker(pooled).create, EVERYTHING)
+    with trio.fail_after(PATIENCE):
+        async with trio.open_nursery() as nursery:
+            for _ in range(8):
+                nursery.start_soon(SqlBroker(pooled).create, EVERYTHING)
     assert {RecordTables(pooled).run("SHOW lock_timeout")[0] for _ in range(8)} == {("0",)}
     await assert_as_if_new(tables, EVERYTHING)
 

@@ -242,7 +242,7 @@ async def test_the_outbox_mutex_times_out_if_the_server_hangs(
     database: str, hang_on: Any, mock_clock: Any, *, acquired: bool
 ) -> None:
     """The timeout applies before and after the lock is acquired, so that `Outbox.run` can retry."""
-    sessions = hang_on("SELECT true" if acquired else "pg_try_advisory_xact_lock")
+    sessions = hang_on("SHOW transaction_isolation" if acquired else "pg_try_advisory_xact_lock")
     mutex = PostgresDialect(database).mutex("outbox", "outbox")
     with trio.fail_after(60):
         if acquired:
