@@ -277,7 +277,10 @@ async def test_a_unique_violation_identifies_the_duplicate_and_inserts_nothing(b
 @backends("postgres lease", "mariadb lease", "mysql lease", long=())
 @pytest.mark.parametrize("interruption", ["cancelled", "disconnected"])
 async def test_an_interrupted_publish_many_is_atomic(backend: Backend, interruption: str) -> None:
-    """The batch is interrupted while it waits for a lock. If cancelled, it may still commit in full."""
+    """The batch is interrupted while it waits for a lock.
+
+    If it is cancelled, a try that is under way may still commit in full. Between two tries, it is withdrawn.
+    """
     backend.run("CREATE UNIQUE INDEX one ON jobs (lane)")
     waiting = backend.choose(postgres="wait_event_type = 'Lock'", mysql="INSTR(INFO, 'k2500')")
 
@@ -300,7 +303,7 @@ async def test_an_interrupted_publish_many_is_atomic(backend: Backend, interrupt
                     await until(disconnect)
         await publisher.publish(b"after")
     payloads = backend.payloads()
-    allowed = backend.choose(postgres=[3000], mysql=[0, 3000]) if interruption == "cancelled" else [0]
+    allowed = [0, 3000] if interruption == "cancelled" else [0]
     assert payloads.count(b"x") in allowed
     assert payloads.count(b"after") == 1
 

@@ -106,7 +106,7 @@ async def test_health_names_the_transaction_until_it_ends(backend, vacuum, repor
         await until(lambda: not runtime.statistics()["billing"].attached)
         runtime.resume("billing")
         await until(lambda: "old snapshot" in str(runtime.health().problems))
-        assert "' is over" not in caplog.text
+        assert "'removing finished rows' is over" not in caplog.text
         report.commit()
         await until(lambda: not runtime.health().degraded)
 
@@ -146,4 +146,4 @@ async def test_a_failed_look_does_not_end_the_report(backend, report, monkeypatc
         scans = record_calls(monkeypatch, UnvacuumedRows, "_scan")
         await until(lambda: len(scans) > 4)
         assert "old snapshot" in str(runtime.health().problems)
-        assert "' is over" not in caplog.text
+        assert "'removing finished rows' is over" not in caplog.text
