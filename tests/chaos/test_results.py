@@ -35,6 +35,12 @@ def test_the_page_explains_exactly_the_recorded_misses():
     assert set(explained) == {(page.TITLES[each["server"]], each["fault"]) for each in missed}
 
 
+def test_no_total_includes_a_configuration_that_is_gone():
+    """A run replaces only its own cells, so those of a deleted configuration must be deleted with it."""
+    recorded = {(each["server"], each["configuration"]) for each in results.load() if "messages" in each}
+    assert [(server, name) for server, name in recorded if name not in of_server(server)] == []
+
+
 def test_one_configuration_makes_a_miss():
     stalled = row(configuration="row-lock", seconds_to_recover=None, misses=(Miss("time to recover", "Too slow."),))
     assert "| `reset` | **miss** |" in page.render(TEXT, [row(), stalled])
