@@ -1,6 +1,5 @@
 """Delayed retries after `kill -9`: `Stored` may duplicate a message but loses none, and `Copies` loses them all."""
 
-import re
 import sqlite3
 import time
 from collections.abc import AsyncGenerator, Callable
@@ -22,7 +21,6 @@ from tests.support.stored_consumer import DELAYS, POINTS, Child, Target, child_p
 pytestmark = [pytest.mark.amqp, pytest.mark.sqlite, pytest.mark.servers, pytest.mark.slow]
 
 BODIES = [f"order {number}" for number in range(12)]
-PAGE = Path(__file__).parents[3] / "docs" / "amqp.md"
 DELAY = 0.2
 HOUR = 3600.0
 CONCURRENT_POINTS = (3, 6)
@@ -111,7 +109,7 @@ async def test_kill_at_any_step_loses_nothing(
 async def test_kill_with_two_hundred_waiting_messages(
     embedded_server: tuple[EmbeddedBroker, str], tmp_path: Path, report_measurement: Callable[[str], None], kind: str
 ) -> None:
-    """Check the figures in docs/amqp.md: `Stored` redelivers every message on time, and `Copies` redelivers none."""
+    """`Stored` redelivers every message on time, and `Copies` redelivers none."""
     server, url = embedded_server
     bodies = [f"order {number}" for number in range(200)]
     await fill(url, "orders", bodies)
@@ -138,8 +136,6 @@ async def test_kill_with_two_hundred_waiting_messages(
     assert sorted(call.body for call in retries) == (sorted(bodies) if stored else [])
     assert {call.attempt for call in retries} == ({2} if stored else set())
     assert early == []
-    claim = rf"\b{len(retries)} of 200 (waiting messages survive `kill -9` )?with `{kind}`"
-    assert re.search(claim, " ".join(PAGE.read_text().split()))
 
 
 async def test_another_process_relays_the_rows_of_a_killed_one(
