@@ -12,6 +12,7 @@ from links.memory import MemoryBroker
 from links.sql import SqlBroker, SqlQueue
 from links.sql.connections.submissions import Call, Submission
 from links.sql.consuming.claims import ClaimRequest
+from links.sql.leases.keys.fair import FairClaim
 from settlement import RetryAfter
 from tests.support.keyed_jobs import NEVER, WORK, key_of, publish
 from tests.support.limit_reports import Watched
@@ -131,6 +132,7 @@ async def check_turns(fleet, limit):
         await work.publish(*["a/work"] * 200)
         await pages.publish(*["a/page"] * 200)
         await pages.starts("b/marker")
+        await work.starts("c/marker")  # The worker first has to inspect the other table, which can take many turns.
         before = len(fleet.started)
         fleet.release.set()
         await until(lambda: len(fleet.started) >= before + 20)
@@ -274,6 +276,40 @@ async def test_a_claim_that_has_not_heard_of_a_listed_table_takes_nothing(site):
             await link.context.connections.queues.execute(Submission(claim))
 
     assert not claim.result.rows
+
+
+@on_servers
+@with_and_without_key
+@pytest.mark.parametrize("change", ["slot taken", "table listed"])
+async def test_a_job_looks_again_without_a_poll_if_another_comes_between_its_search_and_its_claim(
+    site, monkeypatch, key, change
+):
+    fleet = on(site)
+    async with fleet.worker(ONE, PAGES) as pages:
+        await pages.starts("b/page")
+    await publish(site, f"{key}/page", job=PAGES)
+    await publish(site, f"{key}/work")
+    if change == "slot taken":
+        interference = "UPDATE pages SET locked_until = due + INTERVAL '1' DAY"
+    else:
+        site.run("UPDATE job_limits_keys SET queue = 'hidden' WHERE queue = 'limit tenant: tables'")
+        interference = "UPDATE job_limits_keys SET queue = 'limit tenant: tables' WHERE queue = 'hidden'"
+    serve_keys = FairClaim._serve_keys
+    claimed = []
+
+    async def serve_keys_too_late(claim, session, keys):
+        if not claimed:
+            site.run(interference)
+        await serve_keys(claim, session, keys)
+        claimed.append(len(claim.search.rows))
+
+    monkeypatch.setattr(FairClaim, "_serve_keys", serve_keys_too_late)
+    async with fleet.worker(ONE, WORK):
+        await until(lambda: claimed)
+        site.run("DELETE FROM pages")
+        await until(lambda: f"{key}/work" in fleet.started)
+
+    assert claimed[0] == 0
 
 
 @on_servers

@@ -310,11 +310,15 @@ class FairClaim(KeyedClaim[FairTurns]):
         for key in claimed.busy:
             turns.expect(key, time.monotonic() + _AFTER_BUSY_KEY)
 
+        served = Counter(row.key for row in claimed.rows)
         step = 0.0
         if self._limit is not None:
             step = self._limit.pace.step
             self.asked_at |= {row.id: started for row in claimed.rows}
-        for key, count in Counter(row.key for row in claimed.rows).items():
+            if self._has_read_keys:  # Otherwise a search follows if these keys have left room.
+                for key, when in turns.places.missed(wanted, served, time.monotonic()).items():
+                    turns.expect(key, when)
+        for key, count in served.items():
             if step:
                 turns.expect(key, started + count * step)
             elif count >= wanted.get(key, 0):

@@ -9,7 +9,7 @@ next job deletes that place. Places decide only the order. The limit is exact wi
 """
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from links.sql.model.key_limit_statements import Place
@@ -48,6 +48,8 @@ class Places:
         """The keys that are allowed a message because this job's place is the first."""
         self._yielding: dict[Any, tuple[tuple[str, float], float]] = {}
         """By key, which place of another job this link has seen with a turn to use, and since when."""
+        self._missing: dict[Any, float] = {}
+        """By key, since when this link's claims have got no message although its searches had allowed one."""
 
     def review(
         self, limit: Limit, uses: Mapping[Any, KeyUse], lines: Mapping[Any, Sequence[Place]], now: float, late: float
@@ -75,9 +77,8 @@ class Places:
                 review.joining.append(key)
             if not use.wait:
                 review.again_at[key] = _next_look(0.0 if own is None or key in review.abandoned else own.age, now)
-        for remembered in (self._first, self._yielding):
-            while len(remembered) > _REMEMBERED:
-                del remembered[next(iter(remembered))]
+        _forget_oldest(self._first)
+        _forget_oldest(self._yielding)
         return review
 
     def _yielded_for(self, key: Any, first: Place, now: float) -> float:
@@ -89,12 +90,31 @@ class Places:
         self._yielding[key] = place, since
         return now - since
 
+    def missed(self, allowed: Iterable[Any], served: Container[Any], now: float) -> dict[Any, float]:
+        """Return when to look again at each key that a search has allowed, but that its claim has not `served`.
+
+        Another job may have come between the two. This one then has no place yet, and nothing else would wake it.
+        """
+        again_at: dict[Any, float] = {}
+        for key in allowed:
+            if key in served:
+                self._missing.pop(key, None)
+            else:
+                again_at[key] = _next_look(now - self._missing.setdefault(key, now), now)
+        _forget_oldest(self._missing)
+        return again_at
+
     def used(self, started: Iterable[Any]) -> list[Any]:
         """Return and forget those keys of some claimed rows for which this job has a place to give up."""
         keys = [key for key in dict.fromkeys(started) if key in self._first]
         for key in keys:
             del self._first[key]
         return keys
+
+
+def _forget_oldest(remembered: dict[Any, Any]) -> None:
+    while len(remembered) > _REMEMBERED:
+        del remembered[next(iter(remembered))]
 
 
 def _next_look(waited: float, now: float) -> float:
