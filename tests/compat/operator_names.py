@@ -111,6 +111,9 @@ async def monitored() -> list[str]:
     async with open_runtime(subscription, schedules=schedules, instruments=[metrics, status]) as runtime:
         await publisher.publish(b"dead")
         await runtime.wait_for("jobs", dead_lettered=1, within=30)
+        with trio.fail_after(30):
+            while not await publisher.list_ticks(["yearly"]):  # `cancel-ticks` will need it
+                await trio.sleep(0.01)
         return await served(registry, status)
 
 
