@@ -63,8 +63,9 @@ class Subscription[T]:
         serial_by: A synchronous function that returns a hashable key for a decoded delivery. Deliveries with equal keys
             are handled one at a time, in arrival order, and a key of None waits for nothing. A retried message can be
             overtaken. If the function raises, `Policy.on_undecodable` applies. A delivery that waits for its key
-            occupies no handler, and the wait does not count towards `within`. Other processes can handle the same key
-            at the same time. To prevent that in a queue table, use an ordered table or an `AdvisoryLock` instead.
+            occupies no handler, and the wait does not count towards `within`. A delivery keeps its key while its dead
+            letter waits to be published. Other processes can handle the same key at the same time. To prevent that in
+            a queue table, use an ordered table or an `AdvisoryLock` instead.
         on_dead_letter: An async function of the delivery and its `FailureRecord`, which is called before the delivery
             is dead-lettered, and again if that has to be repeated. It gets 30 seconds. Its errors are logged and stop
             nothing. It is not called for a message that is undecodable, keeps crashing the process, or is moved by the
