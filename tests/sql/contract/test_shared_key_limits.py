@@ -13,6 +13,7 @@ from links.sql import SqlBroker, SqlQueue
 from links.sql.connections.submissions import Call, Submission
 from links.sql.consuming.claims import ClaimRequest
 from links.sql.leases.keys.fair import FairClaim
+from links.sql.leases.keys.places import Places
 from settlement import RetryAfter
 from tests.support.keyed_jobs import NEVER, WORK, key_of, publish
 from tests.support.limit_reports import Watched
@@ -132,7 +133,7 @@ async def check_turns(fleet, limit):
         await work.publish(*["a/work"] * 200)
         await pages.publish(*["a/page"] * 200)
         await pages.starts("b/marker")
-        await work.starts("c/marker")  # The worker first has to inspect the other table, which can take many turns.
+        await work.starts("c/marker")  # Turns are counted once each worker knows the other's table.
         before = len(fleet.started)
         fleet.release.set()
         await until(lambda: len(fleet.started) >= before + 20)
@@ -389,3 +390,12 @@ async def test_a_running_job_keeps_its_lease_and_is_settled_while_the_other_jobs
         await work.runtime.wait_for("work", acked=2)
 
     assert fleet.started == ["b/page", "a/held", "a/next"]
+
+
+def test_the_pauses_grow_while_a_key_is_missed_and_are_short_again_in_a_later_race():
+    places = Places()
+    times = [0.0]
+    for _ in range(30):
+        times.append(places.missed(["a"], (), times[-1])["a"])
+    assert (times[1] - times[0], times[-1] - times[-2]) == (1 / 64, 1 / 4)
+    assert places.missed(["a"], (), 60.0) == {"a": 60 + 1 / 64}

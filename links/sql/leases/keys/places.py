@@ -48,8 +48,8 @@ class Places:
         """The keys that are allowed a message because this job's place is the first."""
         self._yielding: dict[Any, tuple[tuple[str, float], float]] = {}
         """By key, which place of another job this link has seen with a turn to use, and since when."""
-        self._missing: dict[Any, float] = {}
-        """By key, since when this link's claims have got no message although its searches had allowed one."""
+        self._missing: dict[Any, tuple[float, float]] = {}
+        """By key, the first and the latest time in a row that a claim got no message although its search allowed it."""
 
     def review(
         self, limit: Limit, uses: Mapping[Any, KeyUse], lines: Mapping[Any, Sequence[Place]], now: float, late: float
@@ -93,14 +93,19 @@ class Places:
     def missed(self, allowed: Iterable[Any], served: Container[Any], now: float) -> dict[Any, float]:
         """Return when to look again at each key that a search has allowed, but that its claim has not `served`.
 
-        Another job may have come between the two. This one then has no place yet, and nothing else would wake it.
+        Another job may have come between the two. This one then has no place yet, and would wait for its next poll.
+        The pauses grow while a key keeps being missed, as when another transaction has locked its rows.
         """
         again_at: dict[Any, float] = {}
         for key in allowed:
             if key in served:
                 self._missing.pop(key, None)
-            else:
-                again_at[key] = _next_look(now - self._missing.setdefault(key, now), now)
+                continue
+            first, latest = self._missing.get(key, (now, now))
+            if now - latest > _PATIENCE:  # The look that followed found nothing to claim, so this is a new race.
+                first = now
+            self._missing[key] = first, now
+            again_at[key] = _next_look(now - first, now)
         _forget_oldest(self._missing)
         return again_at
 
