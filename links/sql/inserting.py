@@ -52,6 +52,7 @@ from settlement.many import ManyOptions, MessageOptions, PerMessage, note_messag
 from settlement.outcomes import PARKED, Duration
 from settlement.sets import check_publish
 from settlement.tickets import Ticket
+lazy from links.sql.sqlite.repeating import remember_insert, repeat_insert
 
 type Message = bytes | str | Mapping[str, Any]
 """The payload or, in row mode, the values of the columns."""
@@ -493,9 +494,16 @@ def insert(
         )
     when = due_time_of_row(delay, due)
     to.check_sets(member_of, after, when, unique_key)
+    options = (key, when, id, priority, unique_key, member_of, after)
+    has_options = return_id or headers is not NO_HEADERS or options.count(None) < len(options)
+    body, headers = to.content(body, headers)
+    can_repeat = not has_options and type(body) is bytes and type(connection).__module__ == "sqlite3"
+    if can_repeat and repeat_insert(connection, to.table, to.group, body, headers):
+        return True
     row = application_row(
         to.table,
-        *to.content(body, headers),
+        body,
+        headers,
         key=key,
         group=to.group,
         when=when,
@@ -507,7 +515,10 @@ def insert(
         returning=name_of if return_id else None,
         notify=to.notifies(notify),
     )
-    return _named(insert_row(connection, row), "insert")
+    result = insert_row(connection, row)
+    if can_repeat:
+        remember_insert(connection, row, to.group, body, headers)
+    return _named(result, "insert")
 
 
 @overload

@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Container, Generator, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, ClassVar, Final, Literal, NamedTuple, cast
+from typing import Any, ClassVar, Final, Literal, NamedTuple, NoReturn, cast
 from uuid import UUID
 from weakref import ref
 
@@ -137,10 +137,7 @@ class ApplicationRow(NamedTuple):
     def text(self) -> str | None:
         """The payload as text, if it is given as bytes that are valid UTF-8."""
         body = self.columns.get(self.table.payload or "")
-        try:
-            return body.decode() if isinstance(body, bytes) else None
-        except UnicodeDecodeError:
-            return None
+        return _as_text(body) if isinstance(body, bytes) else None
 
     @property
     def shape(self) -> tuple[object, ...] | None:
@@ -154,9 +151,7 @@ class ApplicationRow(NamedTuple):
         has_times = self.due is not None or self.stamped
         if type(body) is not bytes or has_times or self.keyed or self.has_chosen_id or table.defaults:
             return None
-        is_text = body.isascii() or self.text is not None
-        kind_of_body = (is_text, looks_numeric(body))  # These decide whether it is sent as text.
-        return ref(table), self.returning, self.notify, columns.get(table.group or ""), kind_of_body, *columns
+        return ref(table), self.returning, self.notify, columns.get(table.group or ""), kind_of_body(body), *columns
 
     def result(self, inserted: Any) -> Any:
         """Convert the result of `Inserter.insert` to what the application's call returns: an id, a bool or None."""
@@ -210,6 +205,18 @@ def default_values(table: Table[Any], given: Container[str]) -> NewRow:
 def looks_numeric(body: bytes) -> bool:
     """Return whether a JSON column without a text type would convert this body to a number, if it came as text."""
     return body.lstrip()[:1] in b"+-.0123456789"
+
+
+def kind_of_body(body: bytes) -> tuple[bool, bool]:
+    """Return the properties of a body that decide whether it is sent as text."""
+    return body.isascii() or _as_text(body) is not None, looks_numeric(body)
+
+
+def _as_text(body: bytes) -> str | None:
+    try:
+        return body.decode()
+    except UnicodeDecodeError:
+        return None
 
 
 def column_for(table: Table[Any], role: str) -> str:
@@ -601,6 +608,15 @@ class Inserter(ABC):
                 raise
 
         return writing() if self.is_async(connection) else run_blocking(writing())
+
+    def fail(self, connection: Any, table: Table[Any], error: Exception) -> NoReturn:
+        """Do what `apply` does if an INSERT fails with this error. The connection must not be async."""
+
+        async def write() -> NoReturn:
+            raise error
+
+        self.run(connection, table.name, partial(self._in_table, connection, table, write), table)
+        raise error
 
     async def _apply_many(self, connection: Any, rows: Sequence[ApplicationRow], *, notify: Notify) -> Skipped:
         table = rows[0].table

@@ -1,15 +1,20 @@
 """`insert` builds a job's table and its statement once, and reuses them only for rows that they fit."""
 
 import gc
+import sqlite3
 import weakref
+from contextlib import closing
+from dataclasses import dataclass
+from itertools import count
 
 import pytest
 
 from actors import Job, TrackedJob
+from links.errors import PublishNotAccepted
 from links.sql import Table, insert
 from links.sql.tables.table import inserting_module
 from links.sql.writing.kept_statements import MAX_FACTS
-from tests.support.outbox_fixtures import BOTH, made
+from tests.support.outbox_fixtures import BOTH, RecordTables, made
 
 pytestmark = pytest.mark.slow
 
@@ -108,3 +113,71 @@ def test_a_connection_does_not_keep_a_job_alive(tables, dialect):
         del job
         gc.collect()
         assert reference() is None
+
+
+@dataclass
+class Order:
+    number: int
+
+
+def insert_a_mixture(path, connect):
+    """Insert rows with and without options, each on the connection from `connect`. Return the results and the rows."""
+    numbers = count()
+    features = {"priority": True, "unique_key": True, "member": True}
+    jobs = Table.standard("jobs", **features)
+    orders = Job("jobs", Order, **features)
+    numbered = Table("numbered", id="id", payload="body", defaults={"number": lambda: next(numbers)})
+    named = Table("named", id="id", payload="body", id_type="text")
+    tables = RecordTables(f"sqlite:///{path}")
+    tables.run(*(statement for table in (jobs, SHARED, named) for statement in table.ddl_statements("sqlite")))
+    tables.run("CREATE TABLE numbered (id INTEGER PRIMARY KEY, body BLOB, number INTEGER)")
+
+    calls = []
+    for number in range(3):
+        body = str(number).encode()
+        options = {"key": "k", "delay": 3600, "id": 100 * (number + 1), "priority": 1, "unique_key": "u"}
+        options |= {"member_of": "set", "return_id": True, "headers": {"number": body}}
+        for name, value in options.items():
+            calls += (jobs, body, {}), (jobs, body, {name: value})
+        calls += (orders, Order(number), {}), (orders, Order(-number), {}), (jobs, b"{}", {}), (jobs, b"\xff", {})
+        calls += (SHARED, body, {"group": "a"}), (SHARED, body, {"group": "b"}), (numbered, body, {}), (named, body, {})
+    results = []
+    for table, message, options in calls:
+        with connect(tables) as connection:
+            results.append(insert(connection, table, message, **options))
+
+    is_delayed = "due > CAST(strftime('%s', 'now') AS REAL) + 1800"
+    queries = (
+        f"SELECT id, body, headers, partition_key, priority, unique_key, member_of, {is_delayed} FROM jobs",  # noqa: S608
+        "SELECT * FROM shared",
+        "SELECT * FROM numbered",
+        "SELECT body FROM named",
+    )
+    return results, [tables.run(f"{query} ORDER BY rowid") for query in queries]
+
+
+def test_inserts_on_one_connection_store_what_they_would_on_a_new_one_each(tmp_path):
+    """On SQLite, a call without options repeats an earlier one. A new connection has none to repeat."""
+    with closing(sqlite3.connect(tmp_path / "one.db")) as connection:
+        on_one = insert_a_mixture(tmp_path / "one.db", lambda _: connection)
+    assert on_one == insert_a_mixture(tmp_path / "new.db", RecordTables.connection)
+
+
+@pytest.mark.parametrize("dialect", BOTH[:1], indirect=True)
+@pytest.mark.parametrize(
+    ("change", "error", "text"),
+    [
+        ("DROP TABLE jobs", PublishNotAccepted, "no table 'jobs'"),
+        ("CREATE TRIGGER t BEFORE INSERT ON jobs BEGIN SELECT RAISE(IGNORE); END", PublishNotAccepted, "suppressed"),
+        ("CREATE TRIGGER t BEFORE INSERT ON jobs BEGIN SELECT RAISE(ABORT, 'no'); END", sqlite3.IntegrityError, "no"),
+    ],
+    ids=["missing table", "suppressed", "aborted"],
+)
+def test_a_repeated_insert_fails_as_a_first_one_does(tables, dialect, change, error, text):
+    with tables.connection() as connection:
+        insert(connection, JOBS, b"a")
+        insert(connection, JOBS, b"b")
+        connection.execute(change)
+        with pytest.raises(error, match=text):
+            insert(connection, JOBS, b"c")
+        assert not inserting_module(dialect).INSERTER.known(connection, JOBS.name)
