@@ -9,7 +9,7 @@ A message's columns are derived from the `Table` definition alone.
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import datetime
-from functools import partial
+from functools import cache, partial
 from types import CoroutineType
 from typing import Any, Literal, NamedTuple, TypedDict, Unpack, overload
 
@@ -25,6 +25,7 @@ from links.sql.model.codec import dump_headers, headers_to_store, load_row, name
 from links.sql.tables.table import (
     InboxColumns,
     Table,
+    dialect_module,
     generates_ids,
     inserting_module,
     only_payloads_differ,
@@ -52,7 +53,6 @@ from settlement.many import ManyOptions, MessageOptions, PerMessage, note_messag
 from settlement.outcomes import PARKED, Duration
 from settlement.sets import check_publish
 from settlement.tickets import Ticket
-lazy from links.sql.sqlite.repeating import remember_insert, repeat_insert
 
 type Message = bytes | str | Mapping[str, Any]
 """The payload or, in row mode, the values of the columns."""
@@ -298,6 +298,12 @@ def _destination(
     return _Destination(table, group, to)
 
 
+@cache
+def _repeating() -> Any:
+    """Import the module that repeats inserts on a sqlite3 connection."""
+    return dialect_module("sqlite", "repeating")
+
+
 def _named(result: Any, function: str) -> Any:
     """Make Python's warning about a missing `await` name the function that the application has called."""
     if isinstance(result, CoroutineType):
@@ -498,7 +504,7 @@ def insert(
     has_options = return_id or headers is not NO_HEADERS or options.count(None) < len(options)
     body, headers = to.content(body, headers)
     can_repeat = not has_options and type(body) is bytes and type(connection).__module__ == "sqlite3"
-    if can_repeat and repeat_insert(connection, to.table, to.group, body, headers):
+    if can_repeat and _repeating().repeat_insert(connection, to.table, to.group, body, headers):
         return True
     row = application_row(
         to.table,
@@ -517,7 +523,7 @@ def insert(
     )
     result = insert_row(connection, row)
     if can_repeat:
-        remember_insert(connection, row, to.group, body, headers)
+        _repeating().remember_insert(connection, row, to.group, body, headers)
     return _named(result, "insert")
 
 
