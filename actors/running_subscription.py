@@ -119,8 +119,8 @@ class RunningSubscription:
         self._session: LinkActor | None = None
         self._gate: trio.Event | None = None
         self._loop_scope = trio.CancelScope()
-        self._pass_scope = trio.CancelScope()
-        """The scope of the current pass through the loop. It is cancelled only while there is no link."""
+        self._pass_scope: trio.CancelScope | None = None
+        """The scope of the current pass through the loop, if any. It is cancelled only while there is no link."""
         self._connection_in_use = 0
         """The number of the broker's connection on which the latest session began. It rises with each reconnect."""
         self._now: Callable[[], float] = float
@@ -176,6 +176,7 @@ class RunningSubscription:
                     await trio.sleep_forever()
                 await self._wait_to_attach(previous, delay)
                 ended = await unless_broken(self._run_session(startup, isolated=previous is SessionEnd.SUSPECT))
+            self._pass_scope = None
             if isinstance(ended, LinkError):
                 delay = await self._failed(ended, startup)
             elif ended is None:  # a pause or a breaker's wait began or ended
@@ -353,7 +354,7 @@ class RunningSubscription:
         decision = decide(self._cause, facts)
         if not isinstance(link, LinkState):
             link.carry_out(decision)
-        elif decision.interrupt:
+        elif decision.interrupt and self._pass_scope is not None:
             self._pass_scope.cancel()
         if is_suspended(decision.cause):  # it needs no link, so none has failed
             self._link = LinkState.NONE

@@ -55,7 +55,7 @@ def needs_asyncio(handler: object) -> bool:
     """Return whether a handler is marked as needing asyncio. `functools.partial` and `wraps` preserve the mark."""
     if isinstance(handler, partial):
         return needs_asyncio(cast("Any", handler).func)
-    return _MARK in dir(handler)
+    return _MARK in getattr(handler, "__dict__", {})
 
 
 def lacks_asyncio(error: Exception) -> bool:

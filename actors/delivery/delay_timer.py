@@ -64,8 +64,8 @@ class DelayTimer:
         self._early = False
         """Whether a shutdown has made every copy due at once."""
         self._open = True
-        self._sleeping = trio.CancelScope()
-        """The scope in which `_run` waits. Cancelling it makes `_run` check for due copies again."""
+        self._sleeping: trio.CancelScope | None = None
+        """The scope in which `_run` waits, once it has begun to."""
         self._shield = trio.CancelScope(shield=True)
         self._finished = trio.Event()
         self._is_started = False
@@ -95,7 +95,7 @@ class DelayTimer:
     def close(self) -> None:
         """Let the task end once every copy is published. Call this after the last link session."""
         self._open = False
-        self._sleeping.cancel()
+        self._wake()
 
     async def finished(self) -> None:
         """Wait until the timer's task has ended, if it was started. Cancellation: no effect."""
@@ -132,6 +132,11 @@ class DelayTimer:
         finally:
             self._finished.set()
             self._record_lost()
+
+    def _wake(self) -> None:
+        """Make `_run` check for due copies again."""
+        if self._sleeping is not None:
+            self._sleeping.cancel()
 
     async def _hold(self, pending: PendingSettlement[Wait]) -> None:
         with pending.scope:
@@ -184,7 +189,7 @@ class DelayTimer:
                 self._recorder.copy_published()
                 self._capacity.release()
         self._publishing -= 1
-        self._sleeping.cancel()
+        self._wake()
 
     async def _watch_drain(self) -> None:
         await self._drain.grace_over.wait()
@@ -206,7 +211,7 @@ class DelayTimer:
             # Negative sequence numbers put them ahead of any copy that arrives later.
             numbered = enumerate(sorted(self._heap), start=-len(self._heap))
             self._heap = [(0.0, number, copy) for number, (_, _, copy) in numbered]
-        self._sleeping.cancel()
+        self._wake()
 
     def _record_lost(self) -> None:
         if lost := len(self._waiting):

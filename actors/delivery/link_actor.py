@@ -108,6 +108,8 @@ class LinkActor:
     """The parts of the session. Set when the link is attached."""
     _intake: Intake
     """The receiving side of the session. Set when the link is attached."""
+    _incoming: trio.MemoryReceiveChannel[LeasesLost | Cancellations]
+    """The lease keeper's messages. Set when a link that has leases is attached."""
 
     def __init__(
         self, services: Services, changed: Callable[[], None], failing: Callable[[LinkError], None], *, isolated: bool
@@ -130,7 +132,6 @@ class LinkActor:
         self._pool = WorkerPool(services)
         self._in_flight: InFlight | None = None
         self._pre_settlement: PreSettlement | None = None
-        self._mailbox, self._incoming = trio.open_memory_channel[LeasesLost | Cancellations](math.inf)
         self._end_when_finished: SessionEnd | None = None
         """Why the session is to end once its started deliveries are settled, or None if it is to go on."""
         self._end_requested = trio.Event()
@@ -268,13 +269,14 @@ class LinkActor:
         self._in_flight = InFlight(link, capacity, services.recorder, status)
         keeper = None
         if source.lease is not None:
+            mailbox, self._incoming = trio.open_memory_channel[LeasesLost | Cancellations](math.inf)
             keeper = LeaseKeeper(
                 subscription.name,
                 source.lease,
                 source,
                 self._in_flight,
                 services.blocking,
-                link_actor=self._mailbox,
+                link_actor=mailbox,
             )
 
         decoder = Decoder(subscription, lambda: link.counts_crashes)

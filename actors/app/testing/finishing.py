@@ -191,9 +191,13 @@ class Finisher:
         found = [await store.wake(None) for store in self._set_stores]
         return any(found)
 
+    def _used_jobs(self) -> list[RunningSubscription]:
+        """Return the jobs that have received a delivery. The others, which are most in a test, need no watching."""
+        return [job for job in self._jobs if job.recorder.ledger.received]
+
     def _is_quiet(self) -> bool:
         """Return whether no handler runs, and nothing is in flight but batches that wait for more."""
-        return all(map(self._is_job_quiet, self._jobs))
+        return all(map(self._is_job_quiet, self._used_jobs()))
 
     def _is_job_quiet(self, job: RunningSubscription) -> bool:
         if waiting := self.waiters.deliveries_of(job.source):
@@ -206,7 +210,7 @@ class Finisher:
         return self.waiters.deliveries_of(job.source) >= job.subscription.concurrency * size
 
     def _ledgers(self) -> list[Ledger]:
-        return [job.ledger for job in self._jobs]
+        return [job.ledger for job in self._used_jobs()]
 
     async def _has_work(self, job: RunningSubscription) -> bool:
         """Return whether a job's queue has a message that is about to reach the runtime."""
