@@ -500,6 +500,7 @@ def insert(
         )
     when = due_time_of_row(delay, due)
     to.check_sets(member_of, after, when, unique_key)
+    # A repeat ignores all options, so every one that changes the row or the result must be among these.
     options = (key, when, id, priority, unique_key, member_of, after)
     has_options = return_id or headers is not NO_HEADERS or options.count(None) < len(options)
     body, headers = to.content(body, headers)

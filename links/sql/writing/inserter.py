@@ -616,7 +616,7 @@ class Inserter(ABC):
             raise error
 
         self.run(connection, table.name, partial(self._in_table, connection, table, write), table)
-        raise error
+        raise error  # `run` has raised already, which a type checker cannot know.
 
     async def _apply_many(self, connection: Any, rows: Sequence[ApplicationRow], *, notify: Notify) -> Skipped:
         table = rows[0].table

@@ -1,10 +1,12 @@
 """`insert` builds a job's table and its statement once, and reuses them only for rows that they fit."""
 
 import gc
+import inspect
 import sqlite3
 import weakref
 from contextlib import closing
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from itertools import count
 
 import pytest
@@ -12,6 +14,7 @@ import pytest
 from actors import Job, TrackedJob
 from links.errors import PublishNotAccepted
 from links.sql import Table, insert
+from links.sql.inserting import application_row
 from links.sql.tables.table import inserting_module
 from links.sql.writing.kept_statements import MAX_FACTS
 from tests.support.outbox_fixtures import BOTH, RecordTables, made
@@ -137,6 +140,9 @@ def insert_a_mixture(path, connect):
         body = str(number).encode()
         options = {"key": "k", "delay": 3600, "id": 100 * (number + 1), "priority": 1, "unique_key": "u"}
         options |= {"member_of": "set", "return_id": True, "headers": {"number": body}}
+        options |= {"due": datetime(2100, 1, 1, tzinfo=UTC), "notify": False}
+        # `group` is tried below. A table that takes `after` requires it, and so has no call without options to repeat.
+        assert {"connection", "table", "body", "group", "after", *options} == {*inspect.signature(insert).parameters}
         for name, value in options.items():
             calls += (jobs, body, {}), (jobs, body, {name: value})
         calls += (orders, Order(number), {}), (orders, Order(-number), {}), (jobs, b"{}", {}), (jobs, b"\xff", {})
@@ -164,12 +170,35 @@ def test_inserts_on_one_connection_store_what_they_would_on_a_new_one_each(tmp_p
 
 
 @pytest.mark.parametrize("dialect", BOTH[:1], indirect=True)
+def test_only_a_small_body_repeats_an_insert_that_is_still_known(tables, dialect, monkeypatch):
+    built = []
+
+    def build(table, body, *arguments, **options):
+        built.append(body)
+        return application_row(table, body, *arguments, **options)
+
+    monkeypatch.setattr("links.sql.inserting.application_row", build)
+    large = b"x" * 100_000
+    with tables.connection() as connection:
+        for body in (b"first", b"repeated", large):
+            insert(connection, JOBS, body)
+        inserting_module(dialect).INSERTER.known(connection, JOBS.name).clear()
+        insert(connection, JOBS, b"forgotten")
+    assert built == [b"first", large, b"forgotten"]
+    assert tables.run("SELECT count(*) FROM jobs") == [(4,)]
+
+
+@pytest.mark.parametrize("dialect", BOTH[:1], indirect=True)
 @pytest.mark.parametrize(
     ("change", "error", "text"),
     [
         ("DROP TABLE jobs", PublishNotAccepted, "no table 'jobs'"),
         ("CREATE TRIGGER t BEFORE INSERT ON jobs BEGIN SELECT RAISE(IGNORE); END", PublishNotAccepted, "suppressed"),
-        ("CREATE TRIGGER t BEFORE INSERT ON jobs BEGIN SELECT RAISE(ABORT, 'no'); END", sqlite3.IntegrityError, "no"),
+        (
+            "CREATE TRIGGER t BEFORE INSERT ON jobs BEGIN SELECT RAISE(ABORT, 'shut'); END",
+            sqlite3.IntegrityError,
+            "shut",
+        ),
     ],
     ids=["missing table", "suppressed", "aborted"],
 )

@@ -20,7 +20,7 @@ _SHORTEST_PAUSE: Final = 1 / 64
 _LONGEST_PAUSE: Final = 1 / 4
 """The most seconds between two looks at a key for which a job has a place. Not every database announces a free slot."""
 _PATIENCE: Final = 3 * _LONGEST_PAUSE
-"""For how many seconds a job may leave its turn unused."""
+"""The seconds for several looks at a key. After that, an unused turn is given up, and a lost race is forgotten."""
 _REMEMBERED: Final = 1000
 
 
